@@ -1,4 +1,5 @@
-//! Writes the CRD manifests to `crds/generated/` and the reference page to `docs/reference/crds.md`.
+//! Writes the CRD manifests to `crds/generated/` and the reference page to
+//! `docs/reference/crds.md`.
 
 use std::path::Path;
 

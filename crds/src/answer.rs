@@ -1,8 +1,8 @@
-//! What the API server answers when it refuses something, for people.
+//! Formatting of Kubernetes API server errors for display.
 
 use kube::core::Status;
 
-/// Its message, or what there is instead.
+/// Returns the status message, falling back to the reason and then to the HTTP code.
 #[must_use]
 pub fn words(status: &Status) -> String {
     if !status.message.is_empty() {

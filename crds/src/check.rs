@@ -1,6 +1,8 @@
-//! The API server's checks without an API server: the schema's structure, its bounds, its defaults and its CEL rules.
+//! Offline equivalent of the API server's validation: structural schema, bounds, defaults and CEL
+//! rules.
 //!
-//! Objects are judged against the schema of the manifest itself, so that what passes here passes in a cluster.
+//! Objects are validated against the schema in the generated CRD, so an object that passes here
+//! also passes in a cluster.
 
 mod structure;
 
@@ -12,12 +14,13 @@ use serde_json::Value;
 
 use crate::kind::Kind;
 
-/// One thing that is wrong with an object.
+/// A single validation error in an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
-    /// Where, such as `spec.rules[0].source`; empty for the object as a whole.
+    /// Path of the invalid field, such as `spec.rules[0].source`; empty if the error concerns the
+    /// whole object.
     pub field: String,
-    /// What, in words that follow the field's name.
+    /// Description of the error, phrased to follow the field path.
     pub message: String,
 }
 
@@ -31,35 +34,37 @@ impl fmt::Display for Violation {
     }
 }
 
-/// The object with the defaults of its schema filled in.
+/// Returns a copy of `object` with the schema's defaults applied.
 #[must_use]
 pub fn with_defaults(kind: Kind, object: &Value) -> Value {
     apply_defaults(kind.schema(), object)
 }
 
-/// Checks a new object.
+/// Validates a new object.
 ///
 /// # Errors
-/// Everything that is wrong with it: with its structure, or if that is sound, with its meaning (the CEL rules).
+/// All structural violations or, if there are none, all CEL rule violations.
 pub fn create(kind: Kind, object: &Value) -> Result<(), Vec<Violation>> {
     check(kind, object, None)
 }
 
-/// Checks a changed object against what it was before.
+/// Validates an update from `old` to `object`.
 ///
 /// # Errors
-/// As [`create`], and changes to what cannot be changed.
+/// The same violations as [`create`], plus changes to immutable fields.
 pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violation>> {
     check(kind, object, Some(old))
 }
 
-/// The strings of a list in a schema, such as `required`; none when there is no such list.
+/// Iterates over the strings of a schema list such as `required`. Yields nothing if the list is
+/// absent.
 pub(crate) fn words(list: &Value) -> impl Iterator<Item = &str> {
     let items = list.as_array().into_iter().flatten();
     items.filter_map(Value::as_str)
 }
 
-/// The schema with its CEL rules parsed: that takes much longer than to apply them, so it is done once.
+/// Returns the schema with its CEL rules compiled. The result is cached because compiling is much
+/// slower than evaluating.
 fn compiled(kind: Kind) -> &'static CompiledSchema {
     static SCHEMAS: [OnceLock<CompiledSchema>; Kind::ALL.len()] =
         [const { OnceLock::new() }; Kind::ALL.len()];
@@ -74,7 +79,7 @@ fn check(kind: Kind, object: &Value, old: Option<&Value>) -> Result<(), Vec<Viol
         violations = errors
             .into_vec()
             .into_iter()
-            // A rule on the object as a whole leaves the dot of its relative path in front.
+            // Strip the leading dot that root-level rules leave in their field path.
             .map(|error| Violation {
                 field: error.field_path.trim_start_matches('.').to_owned(),
                 message: error.message,

@@ -1,53 +1,63 @@
-//! Requests and answers of the enrolment endpoint, JSON over HTTP/1.1 over TLS.
+//! Requests and responses of the enrolment endpoint (JSON over HTTP/1.1 over TLS).
 //!
-//! Every request carries `Authorization: Bearer TOKEN`, the pod's projected service-account token for
-//! [`crate::pod::TOKEN_AUDIENCE`]. A refusal is a 4xx answer with a [`Refusal`] body.
+//! Every request carries `Authorization: Bearer TOKEN`, the pod's projected service-account token
+//! for [`crate::pod::TOKEN_AUDIENCE`]. A rejected request gets a 4xx response with a
+//! [`RejectionBody`].
 
 use serde::{Deserialize, Serialize};
 
-/// `POST` [`EnrolRequest`], answered by [`EnrolAnswer`].
+/// `POST` [`EnrolRequest`]; returns [`EnrolResponse`].
 pub const ENROL: &str = "/v1/enrol";
 
-/// `POST` [`WatchRequest`], answered by [`WatchAnswer`] once the configuration differs from the one the member has, or
-/// by status 204 after [`WatchRequest::wait_seconds`], or sooner when the operator wants to hear of the member again.
+/// `POST` [`WatchRequest`]: long-polls for a configuration change.
+///
+/// Returns [`WatchResponse`] once the configuration differs from the member's revision. Otherwise
+/// returns status 204 after [`WatchRequest::wait_seconds`], or earlier if the operator needs a
+/// fresh report from the member.
 pub const WATCH: &str = "/v1/watch";
 
-/// Header of both requests with the next hops of the pod's routes, separated by commas: many a network lets the kubelet's
-/// probes come from there. It is no field, since there are operators that refuse fields they do not know.
+/// Request header with the comma-separated next hops of the pod's routes. On many networks, kubelet
+/// probes come from these addresses.
+///
+/// Sent with enrol and watch requests. It is a header because some operator versions reject unknown
+/// body fields.
 pub const NEXT_HOPS: &str = "getvpn-next-hops";
 
-/// Header of both requests of a member that enforces [`crate::member_config::network_policies`]. Others refuse a configuration with that field.
+/// Header sent with enrol and watch requests by members that enforce
+/// [`crate::member_config::network_policies`]. Members without that support reject a configuration
+/// that contains the field.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
-/// Longest time a watch may wait, in seconds.
+/// Maximum duration of a watch request, in seconds.
 pub const MOST_WAIT_SECONDS: u32 = 300;
 
-/// A member asks for certificates and its configuration.
+/// A member's request for certificates and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EnrolRequest {
-    /// Version of the member's program.
+    /// Version of the member binary.
     pub version: String,
-    /// PKCS#10 request in PEM for a key that never leaves the pod. Its one subject alternative name is the DNS name
-    /// [`crate::pod::identity`].
+    /// PKCS#10 request in PEM for a key that never leaves the pod. Its one subject alternative name
+    /// is the DNS name [`crate::pod::identity`].
     pub certificate_request: String,
-    /// Numbers of the groups that the member has already.
+    /// IDs of the groups that the member already belongs to.
     #[serde(default, rename = "groupIDs", skip_serializing_if = "Vec::is_empty")]
     pub group_ids: Vec<u32>,
 }
 
-/// What a member needs to take part in its groups.
+/// The configuration and certificates that a member needs to join its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EnrolAnswer {
-    /// The configuration.
+    /// The member's configuration.
     #[serde(flatten)]
     pub configured: WatchAnswer,
     /// One certificate for each group that authenticates by certificate.
     pub certificates: Vec<GroupCertificate>,
     /// Seconds after which the member should enrol again to renew its certificates.
     pub renew_after_seconds: u64,
-    /// Authorities that may issue the endpoint's certificate from now on, as in [`crate::pod::OPERATOR_AUTHORITIES`].
+    /// CAs to trust for the enrolment endpoint from now on, in the format of
+    /// [`crate::pod::OPERATOR_CA_FINGERPRINTS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
 }
@@ -60,32 +70,33 @@ pub struct GroupCertificate {
     pub group: String,
     /// The member's certificate, then intermediates, in PEM.
     pub chain: String,
-    /// Authorities that may have issued a key server's certificate, in PEM.
+    /// CA bundle for verifying key server certificates, in PEM.
     pub trust: String,
 }
 
-/// A member waits for a change of its configuration, and says how it is.
+/// A member's long-poll request for configuration changes, including its status report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct WatchRequest {
-    /// Revision of the configuration the member has.
+    /// Revision of the member's current configuration.
     pub revision: String,
-    /// How long to wait for another one; 1 to [`MOST_WAIT_SECONDS`].
+    /// Maximum time to wait for a new revision; 1 to [`MAX_WAIT_SECONDS`].
     pub wait_seconds: u32,
     /// State of the member.
     pub report: MemberReport,
 }
 
-/// A configuration.
+/// A member's configuration and its revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WatchAnswer {
-    /// Names this configuration; equal configurations have equal names.
+    /// Revision of this configuration. Equal configurations have equal revisions.
     pub revision: String,
-    /// The configuration file of a group member as a document. Names of credential files are relative to the
-    /// member's state directory: `GROUP/chain.pem`, `GROUP/trust.pem` and `member.key`; pre-shared keys are mounted.
+    /// The member's configuration file as JSON. Credential paths are relative to the member's state
+    /// directory: `GROUP/chain.pem`, `GROUP/trust.pem` and `member.key`. Pre-shared keys are
+    /// mounted.
     pub configuration: serde_json::Value,
-    /// Where each group began.
+    /// The current incarnation of each group, used to detect a recreated group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,
     /// Set for members that support the feed. Their configuration has no Services.
@@ -94,8 +105,10 @@ pub struct WatchAnswer {
 }
 
 impl WatchAnswer {
-    /// Whether this is the configuration of that revision. A revision is the name of the document, and after a dot that of the
-    /// origins; operators before those gave the document's name alone.
+    /// Returns whether this configuration has the given revision.
+    ///
+    /// A revision has the form `DOCUMENT.ORIGINS`. Older operators issued only the `DOCUMENT` part,
+    /// which also matches.
     #[must_use]
     pub fn is_of(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);
@@ -103,48 +116,50 @@ impl WatchAnswer {
     }
 }
 
-/// Where a group began. A group that was deleted and made again has the same number, but other keys, and may have other
-/// authorities.
+/// The incarnation of a group. A group that is deleted and recreated keeps its ID, but has new keys
+/// and possibly new CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupOrigin {
-    /// Number of the group.
+    /// The group ID.
     #[serde(rename = "groupID")]
     pub group_id: u32,
-    /// Names its beginning.
+    /// Opaque identifier that changes when the group is recreated.
     pub origin: String,
 }
 
-/// State of a member as it sees it.
+/// Status that a member reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MemberReport {
-    /// Version of the program.
+    /// Version of the member binary.
     pub version: String,
-    /// Whether firewall rules hold back traffic because there are no keys.
+    /// Whether the firewall is blocking traffic because the member has no keys.
     pub fail_closed_active: bool,
-    /// Whether it can enforce NetworkPolicies inside of encrypted packets.
+    /// Whether the member can enforce NetworkPolicies on the inner packets of encrypted traffic.
     pub enforces_network_policies: bool,
-    /// Protected interfaces that carry no multicast.
+    /// Protected interfaces that do not support multicast.
     pub without_multicast: Vec<String>,
-    /// Each group.
+    /// The member's status in each of its groups.
     pub groups: Vec<GroupReport>,
 }
 
 impl MemberReport {
-    /// Longest text in a report, in characters.
+    /// Maximum length of a string in a report, in characters.
     const LONGEST: usize = 64;
-    /// Most entries of a list in it.
+    /// Maximum length of a list in a report.
     const MOST: usize = 64;
 
-    /// Numbers of its groups.
+    /// Returns the IDs of the reported groups.
     #[must_use]
     pub fn group_ids(&self) -> Vec<u32> {
         self.groups.iter().map(|group| group.group_id).collect()
     }
 
-    /// The report as far as it can be honest. A pod's owner decides what its sidecar says, and the operator writes it into the
-    /// status of objects, which has limits.
+    /// Truncates oversized strings and lists.
+    ///
+    /// The report is untrusted because the pod's owner controls the sidecar, and the operator
+    /// copies it into size-limited status fields.
     #[must_use]
     pub fn within_limits(mut self) -> Self {
         let shorten = |text: &mut String| {
@@ -166,23 +181,24 @@ impl MemberReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GroupReport {
-    /// Number of the group.
+    /// The group ID.
     #[serde(rename = "groupID")]
     pub group_id: u32,
-    /// Whether the member holds keys it may use now.
+    /// Whether the member holds currently valid keys.
     pub registered: bool,
-    /// Why not, in one CamelCase word; empty when registered.
+    /// CamelCase reason why the member is not registered; empty if it is registered.
     pub reason: String,
-    /// Whether what the group protects goes unencrypted: the member was never registered with it, and holds nothing back.
+    /// Whether the group's traffic is sent in plaintext, because the member has never registered
+    /// and does not fail closed.
     pub exposed: bool,
 }
 
-/// Why a request was refused.
+/// Response body for a rejected request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Refusal {
-    /// One CamelCase word, also the label of the metric and the reason of the Event.
+    /// CamelCase reason, also used as the metric label and the Event reason.
     pub reason: String,
-    /// What was wrong and what to do.
+    /// Human-readable cause and remedy.
     pub message: String,
 }

@@ -1,8 +1,9 @@
 //! The feed: a stream that keeps members informed about the roster and the Services of a group.
 //!
-//! A subscriber upgrades a `POST` to [`PATH`], with the token of [`crate::enrolment`]. Both sides then send one JSON value per
-//! line: the operator sends [`Response`]s, and the subscriber sends [`Request`]s. Only the operator's leader serves the feed, so
-//! all subscribers see the changes of a group in the same order. A node agent subscribes once and relays the stream to its members.
+//! A subscriber upgrades a `POST` to [`PATH`], with the token of [`crate::enrolment`]. Both sides
+//! then send one JSON value per line: the operator sends [`Response`]s, and the subscriber sends
+//! [`Request`]s. Only the operator's leader serves the feed, so all subscribers see the changes of
+//! a group in the same order. A node agent subscribes once and relays the stream to its members.
 
 mod items;
 mod publisher;
@@ -21,13 +22,15 @@ pub use report::{Flow, Problem, Report};
 /// The route of the feed.
 pub const PATH: &str = "/v1/feed";
 
-/// The value of the `Upgrade` header. Members that support the feed also send a header of this name with every other request.
+/// The value of the `Upgrade` header. Members that support the feed also send a header of this name
+/// with every other request.
 pub const PROTOCOL: &str = "getvpn-feed";
 
 /// The header that names the group, as `NAMESPACE/NAME`.
 pub const GROUP_HEADER: &str = "getvpn-group";
 
-/// The reason with which a replica other than the leader refuses a subscription.
+/// The rejection reason returned when a subscription reaches an operator replica that is not the
+/// leader.
 pub const NOT_LEADER: &str = "NotLeader";
 
 /// A stream without changes carries an empty update at this interval.
@@ -52,7 +55,7 @@ pub fn encode(message: &impl Serialize) -> Line {
     line.into()
 }
 
-/// Tells a member which feeds to subscribe to, and where its pod runs.
+/// The feeds that a member subscribes to, and the location of its pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
@@ -64,20 +67,22 @@ pub struct Settings {
     pub addresses: Vec<IpAddr>,
     /// The name of the pod's node.
     pub node: String,
-    /// The zone of that node.
+    /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// The member does not translate an [optional](Frontend::optional) Service that has one of these addresses.
+    /// The member does not translate an [optional](Frontend::optional) Service that has one of
+    /// these addresses.
     pub left_to_node: Vec<IpAddr>,
-    /// Whether a migration of the pod is in progress. The member then probes its peers, and reports every second.
+    /// Whether a migration of the pod is in progress. The member then probes its peers, and reports
+    /// every second.
     pub is_migrating: bool,
-    /// Whether the pod refuses connections from outsiders.
+    /// Whether the pod rejects connections from outsiders.
     pub denies_outsiders: bool,
 }
 
-/// A group of a pod.
+/// A group that a pod belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// The number of the group.
+    /// The group ID.
     #[serde(rename = "groupID")]
     pub group_id: u32,
     /// `NAMESPACE/NAME` of the GetVpnGroup.
@@ -90,13 +95,13 @@ pub struct Group {
 pub enum Response {
     /// The whole state. Every stream starts with a snapshot.
     Snapshot(Items),
-    /// A change of the state.
+    /// An incremental change to the state.
     Update(Update),
-    /// The pod is on the roster, and may start. The message is repeated whenever `behind` gets shorter.
+    /// The pod is on the roster and may start. The message is sent again whenever `behind` shrinks.
     Admitted {
         /// The pod's UID.
         pod: String,
-        /// The members that have not confirmed that they know the pod.
+        /// Addresses of the members that have not yet acknowledged the pod's roster entry.
         behind: Vec<IpAddr>,
     },
 }
@@ -105,24 +110,28 @@ pub enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// The oldest unacknowledged snapshot or update is in the kernel of every pod that joined this stream.
+    /// Acknowledges the oldest outstanding snapshot or update, after every pod on this stream has
+    /// applied it to the kernel.
     Ack,
-    /// A pod's member follows this stream.
+    /// Subscribes a pod's member to this stream.
     Join(Join),
-    /// The member of the pod with this UID no longer follows this stream. The pod stays on the roster.
+    /// Unsubscribes the pod with this UID from this stream. The pod stays on the roster.
     Leave(String),
-    /// The observations of a pod that has joined. Those that an update causes come before its acknowledgement.
+    /// A status report from a subscribed pod. A report caused by an update is sent before that
+    /// update's acknowledgement.
     Report(Report),
 }
 
-/// A pod that follows a stream.
+/// A request to subscribe a pod to a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Join {
-    /// The pod's UID. The operator ignores it on the stream of a sidecar, whose token names the pod.
+    /// The pod's UID. Ignored for sidecars, because their token identifies the pod.
     pub pod: String,
-    /// The pod's addresses, which a node knows before the API server does. The operator ignores those of a sidecar.
+    /// The pod's addresses, which the node agent learns before the API server does. Ignored for
+    /// sidecars.
     pub addresses: Vec<IpAddr>,
-    /// Whether all members have confirmed that they know the pod. If not, it gets [`Response::Admitted`].
+    /// Whether all members have already acknowledged the pod's roster entry. If not, the operator
+    /// sends [`Response::Admitted`].
     pub confirmed: bool,
 }

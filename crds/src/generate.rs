@@ -1,8 +1,8 @@
-//! CRD manifests, made from the types.
+//! Generation of CRD manifests from the Rust types.
 //!
-//! What the derive leaves to be done is done here: bounds become integers (the derive writes `1.0`), optional fields
-//! are not `null` as well as absent, `status` starts as "not observed yet", and keys are in a fixed order, so that equal
-//! types give equal bytes.
+//! The derived schema is post-processed: bounds become integers (the derive emits `1.0`), optional
+//! fields lose `nullable`, and `status` defaults to "not observed yet". Keys are sorted so that the
+//! output is deterministic.
 
 use std::sync::LazyLock;
 
@@ -15,10 +15,10 @@ use crate::{GROUP, VERSION};
 /// First lines of every generated file.
 const HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.\n";
 
-/// The manifests of all kinds: file name and YAML.
+/// Returns the file name and YAML of every CRD.
 ///
 /// # Panics
-/// Never for the types as they are; the tests generate them.
+/// If a derived CRD is malformed, which the tests rule out.
 #[must_use]
 pub fn generate() -> Vec<(String, String)> {
     Kind::ALL
@@ -34,10 +34,10 @@ pub fn generate() -> Vec<(String, String)> {
         .collect()
 }
 
-/// The manifest of one kind as JSON.
+/// Returns the CRD for `kind` as JSON.
 ///
 /// # Panics
-/// Never for the types as they are; the tests generate them.
+/// If the derived CRD is malformed, which the tests rule out.
 #[must_use]
 pub fn manifest(kind: Kind) -> Value {
     let mut manifest =
@@ -49,7 +49,7 @@ pub fn manifest(kind: Kind) -> Value {
 }
 
 impl Kind {
-    /// The schema of an object of this kind, as in its manifest.
+    /// Returns the OpenAPI schema from this kind's CRD.
     #[must_use]
     pub fn schema(self) -> &'static Value {
         static SCHEMAS: LazyLock<[Value; 3]> =
@@ -64,14 +64,16 @@ fn schema_of(manifest: &mut Value) -> &mut Value {
         .expect("the derive gives every definition one version with a schema")
 }
 
-/// Describes what every object has, and lets `status` start as "not observed yet".
+/// Adds schemas and descriptions for the standard top-level fields, and defaults `status` to "not
+/// observed yet".
 fn describe_envelope(properties: &mut Value, kind: Kind) {
     let text = |meaning| json!({ "type": "string", "description": meaning, "maxLength": 256 });
     let version = format!("Version of this object's form: `{GROUP}/{VERSION}`.");
     properties["apiVersion"] = text(version);
     properties["kind"] = text(format!("`{kind}`."));
-    // Rules may point at the name only when the schema has it; its own rules are stricter. The API server takes these
-    // lengths into account only when both names are there, and refuses rules about names that may be of any length.
+    // A CEL rule's `fieldPath` can refer to `metadata.name` only if the schema declares it. The CEL
+    // rules impose stricter limits than this length. The API server rejects rules on unbounded
+    // names, and honours `maxLength` only if both `name` and `generateName` are declared.
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });
@@ -82,7 +84,8 @@ fn describe_envelope(properties: &mut Value, kind: Kind) {
     status["default"] = json!({ "observedGeneration": NEVER_OBSERVED });
 }
 
-/// Removes all defaults: what nobody has observed is absent, not zero.
+/// Recursively removes schema defaults, so that unobserved status fields are absent rather than
+/// zero.
 fn remove_defaults(value: &mut Value) {
     match value {
         Value::Object(object) => {
@@ -94,7 +97,7 @@ fn remove_defaults(value: &mut Value) {
     }
 }
 
-/// Bounds as integers, no `nullable`, no `title`, no empty leftovers.
+/// Recursively converts bounds to integers and removes `nullable` and `title`.
 fn tidy(value: &mut Value) {
     match value {
         Value::Object(object) => {
@@ -118,7 +121,7 @@ fn tidy(value: &mut Value) {
     }
 }
 
-/// The integer a float stands for, when it stands for one exactly.
+/// Converts `float` to an integer if the conversion is exact.
 pub(crate) fn exact_integer(float: f64) -> Option<i64> {
     const LIMIT: f64 = 9_007_199_254_740_992.0;
     #[allow(

@@ -5,27 +5,29 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Kind of an IKE identity (RFC 7296 §3.5), in the words of the configuration files.
+/// Type of an IKE identity (RFC 7296 §3.5), as spelled in configuration files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum IdentityKind {
     /// ID_FQDN: a host name.
     #[serde(rename = "FQDN")]
     Fqdn,
-    /// ID_KEY_ID: opaque octets, written as text.
+    /// ID_KEY_ID: opaque bytes, written as text.
     #[serde(rename = "KeyID")]
     KeyId,
     /// ID_DER_ASN1_DN: the subject of a certificate, written as in RFC 4514.
     DistinguishedName,
     /// ID_IPV4_ADDR or ID_IPV6_ADDR.
     Address,
-    /// ID_FQDN of a member that proved itself by a pre-shared key: in what a group's policy admits, and nowhere else. Stored
-    /// policies number the kinds in this order, so that new ones stand last.
+    /// ID_FQDN of a member that authenticated with a pre-shared key. Used only in a group policy's
+    /// list of admitted members.
+    ///
+    /// Stored policies encode variants by index, so new variants must be appended.
     #[serde(rename = "FQDNByPreSharedKey")]
     FqdnByPreSharedKey,
 }
 
 impl IdentityKind {
-    /// The word used in configuration and status.
+    /// Returns the name used in configuration and status.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Fqdn => "FQDN",
@@ -43,23 +45,24 @@ impl fmt::Display for IdentityKind {
     }
 }
 
-/// Whom the admin API lets read and change nothing, where its configuration does not say: clients whose certificates have such
-/// a subject. The operator issues them.
+/// Default certificate subject pattern for read-only admin API clients. The operator issues
+/// matching certificates.
 pub const READERS: &str = "CN=*,OU=readers,O=getvpn";
 
-/// An identity, or with `*` in its value a pattern of identities.
+/// An IKE identity, or an identity pattern if the value contains `*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IdentityPattern {
-    /// Kind of identity; kinds never match each other.
+    /// Identity type. Identities of different types never match.
     #[serde(rename = "type")]
     pub kind: IdentityKind,
-    /// Value; `*` stands for any run of characters, dots included.
+    /// Identity value. `*` matches any sequence of characters, including dots.
     pub value: String,
 }
 
 impl IdentityPattern {
-    /// Whether the identity `value` of `kind` is selected. FQDNs compare without regard to ASCII case.
+    /// Returns whether this pattern matches the given identity. FQDNs are compared ASCII
+    /// case-insensitively.
     pub fn matches(&self, kind: IdentityKind, value: &str) -> bool {
         if self.kind != kind {
             return false;
@@ -82,19 +85,20 @@ impl fmt::Display for IdentityPattern {
     }
 }
 
-/// Files for authentication by certificate, all PEM.
+/// PEM files for certificate authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CertificateFiles {
-    /// Own certificate, then the intermediate authorities.
+    /// The local certificate, followed by intermediate CA certificates.
     pub chain_file: PathBuf,
-    /// Its private key.
+    /// Private key of the certificate.
     pub key_file: PathBuf,
-    /// Authorities that may have issued the certificates of the other end.
+    /// CA bundle for verifying the peer's certificate.
     pub trust_file: PathBuf,
 }
 
-/// Matches `text` against `pattern`, where `*` stands for any run of characters. Linear memory, no recursion.
+/// Matches `text` against `pattern`, where `*` matches any sequence of characters. Does not recurse
+/// or allocate.
 fn wildcard(pattern: &str, text: &str) -> bool {
     let mut pieces = pattern.split('*');
     let first = pieces.next().unwrap_or("");

@@ -1,6 +1,7 @@
 //! The configuration file of a key server: `keyserver --config`.
 //!
-//! What is as by default is not written where key servers of an earlier release do not know the field, for they refuse it.
+//! Newer fields are not serialized when they have their default value, because older key servers
+//! reject unknown fields.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -10,91 +11,93 @@ use serde::{Deserialize, Serialize};
 use crate::identity::{CertificateFiles, IdentityPattern, READERS};
 use crate::is_default;
 
-/// The file. Relative paths in it are relative to its directory.
+/// Key server configuration file. Relative paths are resolved against the file's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct KeyServerConfig {
-    /// Name, unique in the group of key servers; that of the environment when absent.
+    /// Name of this key server, unique in its cluster. Read from the environment if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Where the state is kept.
+    /// Directory for persistent state.
     pub data_directory: PathBuf,
-    /// File with the key that seals the state.
+    /// File with the key that encrypts the state at rest.
     pub sealing_key_file: PathBuf,
-    /// 1 to 100; the highest becomes primary at first formation. That among `initialMembers` when absent.
+    /// Priority from 1 to 100. The key server with the highest priority becomes primary at
+    /// bootstrap. Defaults to this server's priority in `initialMembers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
-    /// Where members register.
+    /// IKE listener for member registrations.
     pub ike: IkeConfig,
-    /// Who this key server is to members.
+    /// IKE identity that this key server presents to members.
     pub identity: IdentityPattern,
-    /// How members prove who they are.
+    /// Member authentication settings.
     pub authentication: Authentication,
-    /// Where and how it works with the other key servers.
+    /// Raft cluster settings.
     pub cooperative: CooperativeConfig,
     /// The admin endpoint.
     pub admin: AdminConfig,
     /// The endpoint for probes and Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
-    /// Times of the consensus.
+    /// Raft timeouts and intervals.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timing: TimingConfig,
 }
 
-/// Where members register.
+/// Addresses and ports of the IKE listener for member registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IkeConfig {
-    /// Own addresses to listen on; those of the environment when absent.
+    /// Local addresses to listen on. Read from the environment if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Vec<IpAddr>>,
     /// G-IKEv2 port.
     #[serde(default = "default_port")]
     pub port: u16,
-    /// Port for members behind address translation.
+    /// NAT traversal port, for members behind a NAT.
     #[serde(default = "default_nat_traversal_port")]
     pub nat_traversal_port: u16,
 }
 
-/// How members prove who they are; at least one way is set.
+/// Member authentication settings. At least one method must be configured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Authentication {
-    /// File with one key per member.
+    /// File with one pre-shared key per member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_keys_file: Option<PathBuf>,
-    /// Certificates.
+    /// Files for certificate authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateFiles>,
-    /// What becomes of members whose certificates have ended.
+    /// Handling of members whose certificates have expired.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_members: ExpiredMembers,
 }
 
-/// What becomes of members whose certificates have ended and that have not registered with others.
+/// Handling of members whose certificates have expired and that have not re-registered with a new
+/// certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ExpiredMembers {
-    /// They are taken out of their groups, and all keys are replaced.
+    /// The members are removed from their groups, and all keys are replaced.
     #[default]
     Exclude,
-    /// They stay for as long as they acknowledge rekeys.
+    /// The members remain in their groups as long as they acknowledge rekeys.
     Keep,
 }
 
-/// Work with the other key servers.
+/// Settings for the Raft cluster of key servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CooperativeConfig {
-    /// Where it listens for them.
+    /// Listen address for Raft peers.
     pub listen: SocketAddr,
-    /// Domain of the key servers' names, for those without an address.
+    /// DNS domain appended to the name of any peer that has no explicit address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
-    /// How it proves itself to them and whom it accepts.
+    /// Mutual TLS credentials for peer connections.
     pub tls: PeerTls,
-    /// Who forms the group, in order.
+    /// Ordered list of the key servers that bootstrap the cluster.
     pub initial_members: Vec<MemberConfig>,
 }
 
@@ -102,24 +105,25 @@ pub struct CooperativeConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PeerTls {
-    /// Own certificate.
+    /// This key server's certificate.
     pub certificate_file: PathBuf,
-    /// Its private key.
+    /// Private key of the certificate.
     pub key_file: PathBuf,
-    /// Authorities of the others.
+    /// CA bundle for verifying peer certificates.
     pub trust_file: PathBuf,
 }
 
-/// One of the key servers that form the group.
+/// An initial member of the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MemberConfig {
-    /// Its name.
+    /// Name of the key server.
     pub name: String,
-    /// `host:port` by which the others reach it; its name in the domain when absent.
+    /// Raft address (`host:port`) of the key server. Defaults to its name in the configured
+    /// `domain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// 1 to 100.
+    /// Priority for becoming primary, 1 to 100.
     #[serde(default = "default_priority")]
     pub priority: u8,
 }
@@ -128,21 +132,22 @@ pub struct MemberConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdminConfig {
-    /// Where it listens.
+    /// Listen address of the admin API.
     pub listen: SocketAddr,
-    /// Address told to others.
+    /// Advertised address of the admin API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Subjects of clients that may read and change nothing, as RFC 4514 writes them.
+    /// Certificate subjects of read-only clients, in RFC 4514 format.
     #[serde(
         default = "default_readers",
         skip_serializing_if = "are_default_readers"
     )]
     pub readers: Vec<String>,
-    /// Subjects of clients that may make changes. If there are any, all other clients may only read.
+    /// Certificate subjects of clients with write access. If the list is not empty, all other
+    /// clients are read-only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub administrators: Vec<String>,
-    /// How it proves itself and which clients it accepts.
+    /// Mutual TLS credentials of the admin API.
     pub tls: AdminTls,
 }
 
@@ -150,11 +155,11 @@ pub struct AdminConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdminTls {
-    /// Own certificate.
+    /// Server certificate of the admin API.
     pub certificate_file: PathBuf,
-    /// Its private key.
+    /// Private key of the certificate.
     pub key_file: PathBuf,
-    /// Authorities of administrators.
+    /// CA bundle for verifying client certificates.
     pub client_trust_file: PathBuf,
 }
 
@@ -162,30 +167,31 @@ pub struct AdminTls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MetricsConfig {
-    /// Where it listens, without TLS.
+    /// Listen address (plain HTTP).
     pub listen: SocketAddr,
-    /// How long before their ends certificates are renewed by whoever issues them, half of their lives at most. It is
-    /// published, and changes nothing else.
+    /// Time before expiry at which the issuer renews certificates, capped at half their lifetime.
+    /// The value is only exported for monitoring and does not affect the key server.
     #[serde(default = "default_certificate_renew_before")]
     pub certificate_renew_before_seconds: u64,
 }
 
-/// Seconds that a connection between key servers lives at most, as an IKE SA of cooperative key servers does.
+/// Maximum lifetime of a connection between key servers, in seconds. Matches the IKE SA lifetime of
+/// cooperative key servers.
 pub const LONGEST_CONNECTION: u64 = 86_400;
 
-/// Times of the consensus.
+/// Raft timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct TimingConfig {
-    /// Between two signs of life of the primary.
+    /// Interval between the primary's heartbeats.
     pub heartbeat_milliseconds: u64,
-    /// Shortest silence of the primary after which another one is elected.
+    /// Lower bound of the Raft election timeout.
     pub election_minimum_milliseconds: u64,
-    /// The longest.
+    /// Upper bound of the Raft election timeout.
     pub election_maximum_milliseconds: u64,
-    /// How long a lost key server keeps its vote.
+    /// Time after which an unreachable key server is replaced as a Raft voter.
     pub voter_replacement_seconds: u64,
-    /// How long a connection between key servers lives.
+    /// Lifetime of a connection between key servers.
     pub connection_lifetime_seconds: u64,
 }
 
@@ -209,7 +215,7 @@ const fn default_nat_traversal_port() -> u16 {
     4500
 }
 
-/// Priority of a key server that has none of its own.
+/// Returns the priority of a key server that has none configured.
 #[must_use]
 pub const fn default_priority() -> u8 {
     100
@@ -219,7 +225,7 @@ fn default_readers() -> Vec<String> {
     vec![READERS.to_owned()]
 }
 
-/// Thirty days, as the operator does it by default.
+/// Returns 30 days in seconds, which matches the operator's default renewal time.
 #[must_use]
 pub const fn default_certificate_renew_before() -> u64 {
     30 * 86_400

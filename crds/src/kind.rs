@@ -1,4 +1,4 @@
-//! The three kinds, for code that treats them alike.
+//! An enum of the three custom resource kinds, for code that handles them generically.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use kube::CustomResourceExt;
 
 use crate::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 
-/// One of our kinds.
+/// A getvpn custom resource kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// [`GetVpnGroup`].
@@ -19,14 +19,14 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, in the order in which they are best read.
+    /// All kinds, in documentation order.
     pub const ALL: [Self; 3] = [
         Self::GetVpnGroup,
         Self::SecurityAssociation,
         Self::GroupMember,
     ];
 
-    /// The name users write after `kind:`.
+    /// Returns the name used in a manifest's `kind` field.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,13 +36,13 @@ impl Kind {
         }
     }
 
-    /// The kind with this name.
+    /// Looks up a kind by name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The definition as the derive makes it, before our own changes.
+    /// Returns the derived CRD, before post-processing.
     pub(crate) fn definition(self) -> CustomResourceDefinition {
         match self {
             Self::GetVpnGroup => GetVpnGroup::crd(),

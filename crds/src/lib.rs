@@ -1,5 +1,5 @@
-//! The language of getvpn: everything that one program says to another, and that users write for them. Types, defaults and
-//! checks; each exists once, here.
+//! The language of getvpn: everything that one program says to another, and that users write for
+//! them. Types, defaults and checks; each exists once, here.
 //!
 //! | who says it | to whom | where |
 //! |---|---|---|
@@ -11,14 +11,14 @@
 //! | members | `kubectl getvpn`, administrators | [`member_report`] |
 //! | members elsewhere | the operator | [`signer`] |
 //!
-//! The types do no input or output, so pure crates use them. The resources are behind the feature `resources`, and the
-//! client of the admin API behind `client`. Resource types decide everything that is said of resources:
-//! [`generate()`] turns them into manifests for the API server, [`check`] applies the same schema and the same CEL rules
-//! without one, [`load()`] reads files through these checks, and [`reference_markdown()`] turns the field documentation
-//! into a page.
+//! The types do no input or output, so pure crates use them. The resources are behind the feature
+//! `resources`, and the client of the admin API behind `client`. Resource types decide everything
+//! that is said of resources: [`generate()`] turns them into manifests for the API server,
+//! [`check`] applies the same schema and the same CEL rules without one, [`load()`] reads files
+//! through these checks, and [`reference_markdown()`] turns the field documentation into a page.
 
 #![warn(missing_docs)]
-// The derive for schemas repeats each type, with its visibility, inside a function.
+// The schema derive macro copies each type, including its `pub`, into a function body.
 #![allow(unreachable_pub)]
 
 pub mod admin;
@@ -61,10 +61,10 @@ pub use reference::reference_markdown;
 /// API group of all kinds; also the prefix of our labels, annotations and finalizers.
 pub const GROUP: &str = "getvpn.dev";
 
-/// The one version there is so far.
+/// API version of all custom resources.
 pub const VERSION: &str = "v1alpha1";
 
-/// For `skip_serializing_if`.
+/// Returns whether `value` equals its type's default. Used with `skip_serializing_if`.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -1,6 +1,8 @@
-//! The configuration of a group member: the file that `gm-sidecar --config` reads, and what the operator sends to a pod.
+//! The configuration of a group member, read from `gm-sidecar --config` or sent to a pod by the
+//! operator.
 //!
-//! What is as by default is not written where members of an earlier release do not know the field, for they refuse it.
+//! Newer fields are not serialized when they have their default value, because older members reject
+//! unknown fields.
 
 mod check;
 mod flow;
@@ -18,15 +20,17 @@ use crate::services::Services;
 pub use check::{Complaint, check_interface, check_name};
 pub use flow::{FlowEntry, Ports, Protocol};
 
-/// Everything a member is told by its administrator.
+/// Complete configuration of a group member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MemberConfig {
-    /// Name of this member: 1–63 letters, digits, `-` or `_`. The kernel objects carry it.
+    /// Name of this member: 1–63 letters, digits, `-` or `_`. Also used in the names of its kernel
+    /// objects.
     pub name: String,
     /// Protected network interfaces, 1–8.
     pub interfaces: Vec<String>,
-    /// The one of `interfaces` whose address the member registers from; the routes choose when it is absent.
+    /// The entry of `interfaces` that provides the source address for registration. If absent,
+    /// routing selects the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_interface: Option<String>,
     /// Name of the TUN device to create.
@@ -38,45 +42,49 @@ pub struct MemberConfig {
     /// HTTP endpoint for probes and Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
-    /// How this member names itself to key servers; not for GDOI with a pre-shared key.
+    /// IKE identity that this member presents to key servers. Not used for GDOI with a pre-shared
+    /// key.
     pub identity: IdentityConfig,
-    /// Largest encrypted packet in octets; 0 learns it from the protected interfaces.
+    /// Maximum size of an encrypted packet in bytes; 0 uses the MTU of the protected interfaces.
     #[serde(default)]
     pub mtu_bytes: u16,
-    /// Queues of the packet path: 1, 2, 4, 8 or 16, each with a thread for each direction and a Sender-ID of its own. For
-    /// a gateway half the number of its processors; one is right for a pod.
+    /// Number of data path queues: 1, 2, 4, 8 or 16. Each queue has one thread per direction and
+    /// its own Sender-ID. Use half the CPU count for a gateway, and 1 for a pod.
     #[serde(default = "one_queue", skip_serializing_if = "is_one_queue")]
     pub packet_queues: u8,
-    /// What happens to traffic before the first registration.
+    /// Handling of traffic before the first registration.
     #[serde(default)]
     pub failure_mode: FailureMode,
-    /// Flows that go unencrypted before the first registration, as this member sends them.
+    /// Flows that are allowed in plaintext before the first registration, specified in the outbound
+    /// direction.
     #[serde(default)]
     pub allow_clear: Vec<FlowEntry>,
-    /// Whether the groups' `bypass` flows also go unencrypted before the first registration.
+    /// Whether the groups' `bypass` flows are also allowed in plaintext before the first
+    /// registration.
     #[serde(default)]
     pub local_bypass: LocalBypass,
     /// The member's UDP ports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ike: IkeConfig,
-    /// Numbers of the kernel objects this member makes.
+    /// The fwmark, routing table and rule preference that this member uses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub network: NetworkConfig,
     /// Services that are translated before encryption.
     #[serde(default, skip_serializing_if = "Services::is_empty")]
     pub services: Services,
-    /// What NetworkPolicies allow inside of encrypted packets; absent when they are not enforced there.
+    /// NetworkPolicies to enforce on the inner packets of encrypted traffic; absent if the member
+    /// does not enforce them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_policies: Option<NetworkPolicies>,
     /// The groups to join, in order of precedence.
     pub groups: Vec<GroupConfig>,
 }
 
-/// Where probes and metrics are served.
+/// HTTP endpoint for health probes and metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MetricsConfig {
-    /// Address and port.
+    /// Listen address and port.
     pub listen: SocketAddr,
 }
 
@@ -84,10 +92,10 @@ pub struct MetricsConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IdentityConfig {
-    /// Kind of name.
+    /// Identity type.
     #[serde(rename = "type")]
     pub kind: IdentityKind,
-    /// The name; for a key server, a leading `*.` stands for one or more labels.
+    /// Identity value. In a key server identity, a leading `*.` matches one or more DNS labels.
     pub value: String,
 }
 
@@ -97,26 +105,26 @@ pub enum IdentityKind {
     /// Fully qualified domain name.
     #[serde(rename = "FQDN")]
     Fqdn,
-    /// Opaque octets, written as text.
+    /// Opaque bytes, written as text.
     #[serde(rename = "KeyID")]
     KeyId,
-    /// Distinguished name of the certificate's subject, as RFC 4514 writes it.
+    /// Distinguished name of the certificate's subject, in RFC 4514 format.
     DistinguishedName,
 }
 
-/// What happens to traffic before the first registration.
+/// Handling of traffic before the first registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum FailureMode {
-    /// Everything but `allowClear` is dropped.
+    /// All traffic except `allowClear` flows is dropped.
     #[default]
     FailClosed,
-    /// Everything goes unencrypted.
+    /// All traffic passes unencrypted.
     FailOpen,
 }
 
 impl FailureMode {
-    /// The word for it, in documents and in a pod's environment.
+    /// Returns the name used in manifests and in a pod's environment.
     pub const fn word(self) -> &'static str {
         match self {
             Self::FailClosed => "FailClosed",
@@ -125,14 +133,14 @@ impl FailureMode {
     }
 }
 
-/// Whether bypass flows are open before registration.
+/// Whether bypass flows are allowed before the first registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum LocalBypass {
-    /// They are.
+    /// Bypass flows are allowed.
     #[default]
     Include,
-    /// They are dropped like everything else.
+    /// Bypass flows are dropped like all other traffic.
     Exclude,
 }
 
@@ -140,7 +148,7 @@ pub enum LocalBypass {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IkeConfig {
-    /// Source port of registration, and where unicast rekeys arrive; 0 lets the kernel choose.
+    /// Local port for registrations and unicast rekeys; 0 lets the kernel choose.
     pub port: u16,
 }
 
@@ -150,23 +158,25 @@ impl Default for IkeConfig {
     }
 }
 
-/// Numbers of the kernel objects this member makes; change them when they collide with others.
+/// The fwmark, routing table and rule preference that a member uses. Change them if they conflict
+/// with other software.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NetworkConfig {
     /// Socket mark that exempts our own packets from firewall rules and from the group's routes.
     pub mark: u32,
-    /// Number of the routing table that leads into the TUN device. The next one is for encrypted packets in transit, those
-    /// after it for lists of networks.
+    /// ID of the routing table that routes into the TUN device. The next ID is used for encrypted
+    /// transit packets, and the following IDs for network lists.
     pub routing_table: u32,
-    /// Preference of our first routing rule; the rest follow it.
+    /// Preference of the member's first policy routing rule. Further rules use the following
+    /// values.
     pub rule_preference: u32,
 }
 
 impl Default for NetworkConfig {
     fn default() -> Self {
-        // The mark stays clear of the bits Kubernetes (0x4000, 0x8000), Cilium (0x0f00) and
-        // Calico (upper half) give a meaning to.
+        // The mark avoids the bits used by Kubernetes (0x4000, 0x8000), Cilium (0x0f00) and Calico
+        // (upper 16 bits).
         Self {
             mark: 0x47,
             routing_table: 7848,
@@ -175,72 +185,79 @@ impl Default for NetworkConfig {
     }
 }
 
-/// One group.
+/// A member's configuration for one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GroupConfig {
     /// The group identification number.
     #[serde(rename = "groupID")]
     pub group_id: u32,
-    /// What the key servers speak. The member never tries the other protocol.
+    /// Key management protocol of the key servers. The member never falls back to the other
+    /// protocol.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: KeyProtocol,
-    /// With GDOI: the address that names the group, where its key servers know it by no number. `groupID` then names it
-    /// on this member only.
+    /// GDOI only: the IPv4 address that identifies the group, if its key servers do not use a
+    /// numeric ID. `groupID` is then only a local identifier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_address: Option<Ipv4Addr>,
-    /// Key servers as `address:port`, the preferred one first, 1–8. An address that several key servers share, such as that
-    /// of a Service, is named with port 4500: then a whole registration stays with one of them.
+    /// 1–8 key servers as `address:port`, in order of preference.
+    ///
+    /// Use port 4500 for an address that several key servers share, such as a Service IP, so that
+    /// the whole registration reaches the same server.
     pub key_servers: Vec<SocketAddr>,
-    /// How this member names itself to these key servers, if not by its `identity` in all groups; with GDOI and a pre-shared
-    /// key, if not by its address.
+    /// IKE identity for this group. Defaults to the member's top-level `identity`, or to its
+    /// address for GDOI with a pre-shared key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
-    /// Who may be a key server of this group; a leading `*.` of an FQDN matches any host below. With GDOI a key server may
-    /// always name itself by its address, and names are exact.
+    /// Accepted key server identities. A leading `*.` in an FQDN matches any subdomain. With GDOI,
+    /// names must match exactly and a key server may always use its address as its identity.
     #[serde(default)]
     pub key_server_identities: Vec<IdentityConfig>,
-    /// How member and key server prove who they are.
+    /// Credentials for mutual authentication with the key servers.
     pub authentication: AuthenticationConfig,
-    /// What may protect a registration, the preferred one first, 1–8: cipher, pseudorandom function and key exchange, as
-    /// in `AES256GCM-SHA384-X25519MLKEM768`. The group's own list, which its key servers hold members to.
-    /// Without it that of every group.
+    /// 1–8 IKE proposals in order of preference, each with a cipher, PRF and key exchange, such as
+    /// `AES256GCM-SHA384-X25519MLKEM768`.
+    ///
+    /// This is the list that the group's key servers enforce. If absent, the default proposals are
+    /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposals: Option<Vec<String>>,
-    /// When a registration goes over to UDP port 4500.
+    /// NAT traversal mode, which controls when registration switches to UDP port 4500.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nat_traversal: NatTraversal,
-    /// Flows that always go unencrypted, as this member sends them; they come before the group's list.
+    /// Flows that always bypass encryption, specified in the outbound direction. They take
+    /// precedence over the group's rules.
     #[serde(default)]
     pub bypass: Vec<FlowEntry>,
     /// Overrides the group's direction.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// Where the network carries no multicast: addresses of the group's other members. A copy of every multicast packet
-    /// of the group goes to each, and copies of theirs are accepted. Absent: multicast goes as multicast.
+    /// Addresses of the group's other members, for networks without multicast. Each multicast
+    /// packet is replicated to these addresses by unicast, and their replicated packets are
+    /// accepted. If absent, native multicast is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast_receivers: Option<Vec<IpAddr>>,
-    /// Addresses of all key servers of the group: multicast rekeys are asked for and taken from these sources only. Empty:
-    /// from every source.
+    /// Addresses of all key servers of the group. The member subscribes to and accepts multicast
+    /// rekeys only from these sources. If empty, any source is accepted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rekey_sources: Vec<IpAddr>,
 }
 
-/// The protocol by which a member gets the keys of a group.
+/// The protocol that a member uses to obtain a group's keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum KeyProtocol {
-    /// RFC 9838.
+    /// G-IKEv2 (RFC 9838).
     #[default]
     #[serde(rename = "G-IKEv2")]
     GIkev2,
-    /// RFC 6407, which most routers speak.
+    /// GDOI (RFC 6407), which most routers use.
     #[serde(rename = "GDOI")]
     Gdoi,
 }
 
 impl KeyProtocol {
-    /// The word for it, in documents, status and logs.
+    /// Returns the name used in manifests, status and logs.
     pub const fn word(self) -> &'static str {
         match self {
             Self::GIkev2 => "G-IKEv2",
@@ -249,24 +266,24 @@ impl KeyProtocol {
     }
 }
 
-/// When a registration goes over to UDP port 4500.
+/// NAT traversal mode, which controls when registration switches to UDP port 4500.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum NatTraversal {
-    /// When there is a translator on the way.
+    /// Switch to port 4500 when a NAT is detected.
     #[default]
     Auto,
-    /// Always.
+    /// Always switch to port 4500.
     Required,
-    /// Never.
+    /// Never switch to port 4500.
     Disabled,
 }
 
-/// Which way a group's SAs are used by this member.
+/// The directions in which this member applies a group's SAs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum MemberDirection {
-    /// As the group says.
+    /// Uses the group's direction.
     #[default]
     Inherit,
     /// Encrypts, and accepts only encrypted packets.
@@ -277,11 +294,11 @@ pub enum MemberDirection {
     InboundOptional,
 }
 
-/// Credentials towards the key servers: exactly one of the two.
+/// Credentials for authenticating to the key servers. Exactly one field must be set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AuthenticationConfig {
-    /// File with the pre-shared key as hexadecimal digits, at least 32.
+    /// File with the pre-shared key as at least 32 hexadecimal digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_file: Option<PathBuf>,
     /// Certificate files.
@@ -290,7 +307,7 @@ pub struct AuthenticationConfig {
 }
 
 impl AuthenticationConfig {
-    /// By the pre-shared key in this file.
+    /// Creates a configuration that authenticates with the pre-shared key in `file`.
     pub fn pre_shared_key(file: impl Into<PathBuf>) -> Self {
         Self {
             pre_shared_key_file: Some(file.into()),
@@ -298,7 +315,7 @@ impl AuthenticationConfig {
         }
     }
 
-    /// By the certificate in these files.
+    /// Creates a configuration that authenticates with the certificate in `files`.
     #[must_use]
     pub fn certificate(files: CertificateFiles) -> Self {
         Self {
@@ -316,7 +333,7 @@ fn is_one_queue(queues: &u8) -> bool {
     *queues == one_queue()
 }
 
-/// Name of the TUN device where none is named.
+/// Returns the default name of the TUN device.
 #[must_use]
 pub fn default_tun_device() -> String {
     "getvpn0".to_owned()

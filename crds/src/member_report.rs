@@ -1,4 +1,4 @@
-//! The state of a member as people and programs read it. It holds no key.
+//! Status report of a member. The report contains no key material.
 
 mod group;
 
@@ -20,7 +20,7 @@ pub struct Report {
     pub uptime_seconds: u64,
     /// Whether keys, receive path and firewall rules are in place.
     pub ready: bool,
-    /// What is missing, when not ready.
+    /// Reason the member is not ready.
     pub not_ready: Option<String>,
     /// State of the firewall rules.
     pub guard: GuardReport,
@@ -31,15 +31,15 @@ pub struct Report {
     pub without_multicast: Vec<String>,
     /// Packet totals of all queues.
     pub packets: PacketReport,
-    /// The same for each queue of the packet path.
+    /// Packet totals per data path queue.
     #[serde(default)]
     pub queues: Vec<PacketReport>,
-    /// Dropped packets of the packet path, by reason; reasons without drops are left out.
+    /// Packets dropped by the data path, by reason. Reasons with no drops are omitted.
     pub drops: BTreeMap<String, u64>,
-    /// What anti-replay remembers of senders.
+    /// Usage of the per-sender anti-replay windows.
     #[serde(default)]
     pub replay_windows: ReplayWindowReport,
-    /// The merged access list, first match first.
+    /// The merged access list, in evaluation order.
     #[serde(default)]
     pub access_list: Vec<AccessEntryReport>,
     /// The groups, in order of precedence.
@@ -50,26 +50,28 @@ pub struct Report {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GuardReport {
-    /// Whether the rules are in force.
+    /// Whether the firewall rules are installed.
     pub installed: bool,
-    /// Whether everything not allowed is dropped, because a group was never joined.
+    /// Whether the firewall drops all traffic that is not explicitly allowed, because a group has
+    /// never been joined.
     pub closed: bool,
-    /// Whether protected traffic may go unencrypted, because a group was never joined, and the member fails open or was
-    /// running when the group was added.
+    /// Whether protected traffic may pass unencrypted because a group has never been joined. This
+    /// happens if the member fails open or the group was added at run time.
     #[serde(default)]
     pub exposed: bool,
-    /// Packets that went or came unencrypted for that reason, by direction.
+    /// Packets that passed unencrypted because a group had never been joined, by direction.
     #[serde(default)]
     pub exposures: BTreeMap<String, u64>,
     /// Packets dropped, by rule.
     pub drops: BTreeMap<String, u64>,
-    /// Packets that went or came unencrypted by an entry of the access list, by direction.
+    /// Packets that an access list entry allowed to pass unencrypted, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Packets for addresses that a permit covers, from addresses that none covers, by direction: not encrypted.
+    /// Unencrypted packets that match a permit rule's destination but no permit rule's source, by
+    /// direction.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
-    /// Source and destination of some of them.
+    /// Sample source and destination addresses of the packets counted in `unmatched`.
     #[serde(default)]
     pub unmatched_examples: Vec<String>,
 }
@@ -80,7 +82,7 @@ pub struct GuardReport {
 pub struct DeviceReport {
     /// Interface name.
     pub name: String,
-    /// MTU in octets.
+    /// MTU in bytes.
     pub mtu: u16,
 }
 
@@ -90,33 +92,33 @@ pub struct DeviceReport {
 pub struct PacketReport {
     /// Packets encrypted and sent.
     pub sent: u64,
-    /// Octets of the inner packets among them.
+    /// Bytes sent, counting only the inner packets.
     pub sent_octets: u64,
     /// Packets received and decrypted.
     pub received: u64,
-    /// Octets of the inner packets among them.
+    /// Bytes received, counting only the inner packets.
     pub received_octets: u64,
 }
 
-/// What anti-replay remembers: a window for each sender and key.
+/// Usage of the anti-replay windows. There is one window per sender and key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplayWindowReport {
-    /// Windows there are now.
+    /// Current number of anti-replay windows.
     pub kept: u64,
-    /// Windows that made room for others since start.
+    /// Number of anti-replay windows evicted since start.
     pub evicted: u64,
 }
 
-/// One entry of the merged list; the first that matches a packet decides.
+/// Entry of the merged access list. The first entry that matches a packet applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AccessEntryReport {
-    /// Its place, from 1.
+    /// Position in the access list, starting at 1.
     pub number: usize,
-    /// `local` for the member's own list, or the group whose list it is from.
+    /// Source of the entry: `local` for the member's own configuration, otherwise the group.
     pub origin: String,
-    /// What becomes of the flow.
+    /// Action applied to matching packets.
     pub action: String,
     /// The traffic selector, formatted for display.
     pub flow: String,

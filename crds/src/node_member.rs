@@ -1,10 +1,12 @@
-//! Members that run outside of their pods, by an agent on each node (`placement: Node`): what webhook, network plugin, agent and
-//! operator agree on.
+//! Definitions shared by the webhook, CNI plugin, node agent and operator for members that run
+//! outside their pods (`placement: Node`).
 //!
-//! The webhook annotates the pod. The container runtime hands the annotation to the network plugin, which lets no container
-//! start before the agent has a member in the pod's network. The member enrols with the agent's token and names its pod.
+//! The webhook annotates the pod. The container runtime passes the annotation to the CNI plugin,
+//! which delays container startup until the agent runs a member in the pod's network namespace. The
+//! member enrols with the agent's token on behalf of its pod.
 //!
-//! Pods that run already are annotated by the operator, and the agent hears of them at [`CHANGES`].
+//! The operator annotates pods that are already running, and the agent discovers them by polling
+//! [`CHANGES`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,23 +16,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::member_config::FailureMode;
 
-/// Annotation of a pod whose member runs on the node: [`NodeMember`] as JSON. The webhook sets it, or the operator for a pod
-/// that runs.
+/// Annotation on a pod whose member runs on the node, containing [`NodeMember`] as JSON. Set by the
+/// webhook, or by the operator if the pod is already running.
 pub const ANNOTATION: &str = "getvpn.dev/node-member";
 
-/// Label of nodes whose agent is there, with the value [`READY`]: such pods run on no other.
+/// Label, with the value [`READY`], on nodes that run the agent. Pods with `placement: Node` are
+/// scheduled only on these nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
 /// Value of [`NODE_LABEL`].
 pub const READY: &str = "ready";
 
-/// Name of the init container that waits until the pod's member is ready, in case the runtime did not call the network plugin.
+/// Name of the init container that waits until the pod's member is ready, in case the runtime did
+/// not invoke the CNI plugin.
 pub const WAIT_CONTAINER: &str = "getvpn-wait";
 
-/// Environment variable of [`WAIT_CONTAINER`] that holds [`ANNOTATION`]. It is empty once the pod has left.
+/// Environment variable that exposes [`ANNOTATION`] to [`WAIT_CONTAINER`]. It is empty once the pod
+/// has left its groups.
 pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
 
-/// Readiness gate of such a pod. The operator sets its condition to whether the agent of the pod's node runs.
+/// Readiness gate of pods with `placement: Node`. The operator sets the condition to whether the
+/// agent on the pod's node is running.
 pub const READINESS_GATE: &str = "getvpn.dev/node-agent-running";
 
 /// Value of the label `getvpn.dev/role` of the agents' pods.
@@ -39,71 +45,74 @@ pub const ROLE: &str = "node-agent";
 /// Service account of the agents, in the operator's namespace.
 pub const SERVICE_ACCOUNT: &str = "getvpn-node-agent";
 
-/// Header by which an agent says for which pod it asks: [`PodName`] as text.
+/// Header that identifies the pod on whose behalf an agent sends a request, formatted as a
+/// [`PodName`].
 pub const FOR_POD: &str = "getvpn-for-pod";
 
-/// Header with the addresses of that pod, separated by commas: the API server learns them when its containers start.
+/// Header with the comma-separated addresses of the pod in [`FOR_POD`]. The API server learns them
+/// only when the pod's containers start.
 pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 
-/// First argument of the program in an agent's container that runs the rest as the sidecar of a pod would; the pod's
-/// `metadata.uid` follows.
+/// Subcommand, run in an agent's container, that executes the remaining arguments as if in a pod's
+/// sidecar. The next argument is the pod's `metadata.uid`.
 pub const INSIDE: &str = "inside";
 
-/// Route of the enrolment endpoint for agents: `POST` [`Running`], answered by [`Changes`] once there are any, or by status 204 after
-/// [`CHANGES_WAIT_SECONDS`].
+/// Long-poll route for node agents on the enrolment endpoint. `POST` [`RunningPods`] returns
+/// [`Changes`] as soon as there are any, or status 204 after [`CHANGES_WAIT_SECONDS`].
 pub const CHANGES: &str = "/v1/node";
 
-/// Longest time that an agent waits at [`CHANGES`], in seconds.
+/// Timeout of an agent's long poll at [`CHANGES`], in seconds.
 pub const CHANGES_WAIT_SECONDS: u64 = 30;
 
 /// The pods whose members an agent runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// In any order.
+    /// The pods, in no particular order.
     pub pods: Vec<PodName>,
 }
 
-/// What an agent is to change. A pod that is in neither list stays as it is: silence never ends the encryption.
+/// Members that a node agent must start or stop. Pods in neither list are left unchanged, so an
+/// omission never disables encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Changes {
-    /// Pods that run on its node and lack their member.
+    /// Running pods on the agent's node that need a member.
     pub join: Vec<Joining>,
-    /// Pods that go on without one, unencrypted.
+    /// Pods whose member must be stopped. They keep running unencrypted.
     pub leave: Vec<PodName>,
 }
 
-/// A running pod that is to get a member.
+/// A running pod for which the agent must start a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
-    /// Which one.
+    /// The pod's namespace, name and UID.
     pub pod: PodName,
-    /// Its addresses, by which its network is found.
+    /// The pod's addresses, used to find its network namespace.
     pub addresses: Vec<IpAddr>,
-    /// What its [`ANNOTATION`] says.
+    /// The settings from the pod's [`ANNOTATION`].
     pub member: NodeMember,
 }
 
-/// What a member has to know before it is enrolled.
+/// Settings that a member on the node needs before enrolment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeMember {
     /// Protected interfaces.
     pub interfaces: Vec<String>,
-    /// What happens until there is a policy.
+    /// Handling of traffic until the member has a policy.
     pub failure_mode: FailureMode,
-    /// What it logs.
+    /// The member's log filter.
     pub log: String,
 }
 
-/// Which pod.
+/// A unique reference to a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PodName {
-    /// Its namespace.
+    /// The pod's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The pod's name.
     pub name: String,
-    /// Its `metadata.uid`: another pod may have had the name.
+    /// The pod's `metadata.uid`, which distinguishes it from earlier pods with the same name.
     pub uid: String,
 }
 

@@ -1,4 +1,4 @@
-//! The policy of a group, as an administrator or the operator hands it to the key server.
+//! The group policy that an administrator or the operator submits to the key server.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,37 +17,45 @@ pub use registration::{
 };
 pub use validate::{PolicyError, ValidatedPolicy};
 
-/// Most rules of one security association.
+/// Maximum number of rules per security association.
 pub const MOST_RULES: usize = 64;
-/// Most entries the rules of a group may expand to, since each pair of port ranges is one entry on the wire.
+/// Maximum number of ACL entries that a group's rules may expand to. Each pair of port ranges is
+/// one entry on the wire.
 pub const MOST_ENTRIES: usize = 512;
 
-/// The source and destination of a rule that matches traffic between the pods of the group, for IPv4 and for IPv6. No packet is
-/// sent to the unspecified address, so the rule matches nothing on a member that has no roster.
+/// Sentinel networks (IPv4 and IPv6) for the source and destination of a rule that matches traffic
+/// between the group's pods.
+///
+/// No packet is sent to the unspecified address, so the rule matches nothing on a member without a
+/// roster.
 pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
 ];
 
-/// The source and destination of a `Deny` rule that tells members to accept unencrypted packets during a migration. No packet
-/// has this address, so key servers pass the rule on like any other, and members that do not know it go on dropping.
+/// Sentinel source and destination of a `Deny` rule that makes members accept unencrypted packets
+/// during a migration.
+///
+/// No real packet has this address. Key servers distribute it as an ordinary rule, and members that
+/// do not recognize it keep dropping unencrypted packets.
 pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(0, 0, 0, 1)), 32);
 
-/// Everything that decides which traffic of a group is protected and how its keys are made and delivered.
+/// The policy of a group: the traffic to protect, and the settings for key generation and
+/// distribution.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GroupPolicy {
     /// Name of the group: a DNS-1035 label of at most 49 characters.
     pub name: String,
-    /// Number of the group, carried as the 4-octet ID_KEY_ID of IDg; 0 to 2147483647.
+    /// Group ID, sent as the 4-byte ID_KEY_ID of IDg; 0 to 2147483647.
     pub group_id: u32,
     /// Whether members encrypt or only receive.
     #[serde(default)]
     pub direction: Direction,
-    /// Most significant bits of the IV that hold the Sender-ID (RFC 6054): 8, 12, 16, 24 or 32.
+    /// Number of high-order IV bits that hold the Sender-ID (RFC 6054): 8, 12, 16, 24 or 32.
     #[serde(default = "default_sender_id_bits")]
     pub sender_id_bits: u8,
-    /// How many keys after the current one every member holds: 0 to 3.
+    /// Number of future TEKs that each member holds in addition to the current TEK: 0 to 3.
     #[serde(default = "default_prestaged_keys")]
     pub prestaged_keys: u8,
     /// Time from receipt of a rekey until senders use its keys (GWP_ATD), in milliseconds.
@@ -56,16 +64,17 @@ pub struct GroupPolicy {
     /// Time from receipt of a rekey until old keys are removed (GWP_DTD), in milliseconds.
     #[serde(default = "default_deactivation_delay")]
     pub deactivation_delay_ms: u32,
-    /// Who may register.
+    /// Identities and addresses that are allowed to register.
     #[serde(default)]
     pub authorization: Authorization,
-    /// How members register.
+    /// Registration algorithms and limits.
     #[serde(default)]
     pub registration: RegistrationPolicy,
-    /// How rekeys are made and delivered.
+    /// Rekey timing, signing and delivery.
     #[serde(default)]
     pub rekey: RekeyPolicy,
-    /// What is protected and how, in any order; `order` decides.
+    /// The group's security associations. Precedence is set by their `order` field, not by list
+    /// position.
     pub security_associations: Vec<SecurityAssociationPolicy>,
 }
 
@@ -79,36 +88,38 @@ pub enum Direction {
     ReceiveOnly,
 }
 
-/// Who may register with a group, after authentication succeeded.
+/// Access control for registration, applied after authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Authorization {
-    /// Patterns of identities; empty: every authenticated identity.
+    /// Allowed identity patterns. If empty, every authenticated identity is allowed.
     pub identities: Vec<IdentityPattern>,
-    /// Networks a member's address must be in; empty: any address.
+    /// Networks from which members may register. If empty, any address is allowed.
     pub addresses: Vec<IpNet>,
 }
 
-/// How rekeys are made and delivered.
+/// Settings for rekey timing, signing and delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyPolicy {
     /// Unicast to each member, or multicast to a group address.
     pub transport: RekeyTransport,
-    /// Life of the key encryption key (Rekey SA), in seconds.
+    /// Lifetime of the KEK (Rekey SA), in seconds.
     pub kek_lifetime_seconds: u32,
-    /// How early a successor is sent before a key encryption key, or a traffic key that has no staged successor,
-    /// ends; in seconds.
+    /// Seconds before a key expires at which its replacement is sent. Applies to the KEK and to
+    /// TEKs without a staged successor.
     pub lead_time_seconds: u32,
-    /// Copies sent again after the first one: 0 to 10.
+    /// Number of retransmissions of a rekey: 0 to 10.
     pub retransmit_attempts: u8,
-    /// Time between copies of a multicast rekey, in milliseconds.
+    /// Interval between retransmissions of a multicast rekey, in milliseconds.
     pub retransmit_period_ms: u32,
-    /// Members a unicast rekey is sent to at a time.
+    /// Number of members per batch of a unicast rekey.
     pub batch_size: u32,
-    /// How long an acknowledgement is waited for before the rekey is sent to that member again, in milliseconds.
+    /// Time to wait for a member's acknowledgement before retransmitting the rekey, in
+    /// milliseconds.
     pub acknowledgement_timeout_ms: u32,
-    /// Rekeys in a row a member may leave unacknowledged before its record is removed: 1 to 10.
+    /// Number of consecutive unacknowledged rekeys after which a member's registration is removed:
+    /// 1 to 10.
     pub eviction_threshold: u8,
     /// Algorithm that signs rekeys.
     pub signature: SignatureAlgorithm,
@@ -130,21 +141,21 @@ impl Default for RekeyPolicy {
     }
 }
 
-/// How a rekey reaches the members.
+/// Transport for delivering rekeys to members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all_fields = "camelCase", deny_unknown_fields)]
 pub enum RekeyTransport {
-    /// To each member's registered address, acknowledged.
+    /// Rekeys are sent to each member's registered address and acknowledged.
     Unicast,
-    /// One datagram to a group address, repeated.
+    /// Rekeys are sent to a multicast address and retransmitted.
     Multicast {
-        /// The group address.
+        /// The multicast group address.
         address: IpAddr,
         /// UDP port.
         port: u16,
         /// IP time to live or hop limit.
         hop_limit: u8,
-        /// Network interface by which it leaves; absent for the one that has the sender's address.
+        /// Egress interface. Defaults to the interface that has the sender's address.
         #[serde(default)]
         interface: Option<String>,
     },
@@ -166,40 +177,40 @@ pub enum SignatureAlgorithm {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SecurityAssociationPolicy {
-    /// Its name, unique in the group.
+    /// Name of the security association, unique in the group.
     pub name: String,
-    /// Its place among the others, 1 to 10000, unique in the group: the lowest is looked at first.
+    /// Precedence from 1 to 10000, unique in the group. Lower values are evaluated first.
     pub order: u16,
     /// ESP algorithm.
     #[serde(default)]
     pub encryption: EspEncryption,
-    /// Life of a traffic encryption key, in milliseconds.
+    /// Lifetime of a TEK, in milliseconds.
     #[serde(default = "default_lifetime")]
     pub lifetime_ms: u64,
-    /// Volume of a traffic encryption key, in kilobytes; 0 for no limit.
+    /// Traffic volume limit of a TEK, in kilobytes; 0 for no limit.
     #[serde(default)]
     pub lifetime_kilobytes: u64,
-    /// Protection against replays.
+    /// Anti-replay mode.
     #[serde(default)]
     pub anti_replay: AntiReplay,
-    /// How ESP travels.
+    /// ESP encapsulation.
     #[serde(default)]
     pub encapsulation: Encapsulation,
-    /// Ordered rules: the first that matches decides.
+    /// Ordered traffic rules. The first match wins.
     pub rules: Vec<Rule>,
 }
 
 /// ESP algorithm of a security association.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EspEncryption {
-    /// AES-256-GCM with a 16-octet tag.
+    /// AES-256-GCM with a 16-byte tag.
     #[default]
     Aes256Gcm,
-    /// AES-128-GCM with a 16-octet tag.
+    /// AES-128-GCM with a 16-byte tag.
     Aes128Gcm,
     /// ChaCha20-Poly1305 (RFC 7634).
     ChaCha20Poly1305,
-    /// AES-256-CBC with HMAC-SHA-256. This and the following are for groups that admit GDOI only.
+    /// AES-256-CBC with HMAC-SHA-256. All CBC variants require a GDOI-only group.
     Aes256CbcSha256,
     /// AES-128-CBC with HMAC-SHA-256.
     Aes128CbcSha256,
@@ -209,29 +220,30 @@ pub enum EspEncryption {
     Aes128CbcSha1,
 }
 
-/// Protection against replays.
+/// Anti-replay mode of a security association.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all_fields = "camelCase", deny_unknown_fields)]
 pub enum AntiReplay {
-    /// None.
+    /// No replay protection.
     Disabled,
-    /// Pseudotime in every packet, and a sliding bitmap per sender for duplicates inside the window.
+    /// Each packet carries a pseudotime stamp. A per-sender sliding bitmap detects duplicates
+    /// within the time window.
     TimeBased {
-        /// Largest accepted difference of pseudotimes, in milliseconds.
+        /// Maximum accepted pseudotime difference, in milliseconds.
         window_ms: u32,
     },
-    /// A sliding bitmap per sender.
+    /// A sliding sequence number window per sender.
     #[default]
     Counter,
 }
 
-/// How ESP travels.
+/// Encapsulation of ESP packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encapsulation {
-    /// In UDP port 4500 (RFC 3948).
+    /// UDP-encapsulated ESP on port 4500 (RFC 3948).
     #[default]
     Udp,
-    /// As IP protocol 50.
+    /// Native ESP (IP protocol 50).
     Raw,
 }
 
@@ -239,9 +251,9 @@ pub enum Encapsulation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Rule {
-    /// Its name, unique in the security association.
+    /// Name of the rule, unique in the security association.
     pub name: String,
-    /// Encrypt or leave unencrypted.
+    /// Whether matching traffic is encrypted or left unencrypted.
     pub action: Action,
     /// IP protocol number; absent for any.
     #[serde(default)]
@@ -250,26 +262,26 @@ pub struct Rule {
     pub source: IpNet,
     /// Destination network, of the same address family.
     pub destination: IpNet,
-    /// Source port ranges, both ends included; empty for any. Only with TCP or UDP.
+    /// Inclusive source port ranges; empty matches any port. Valid only with TCP or UDP.
     #[serde(default)]
     pub source_ports: Vec<(u16, u16)>,
-    /// Destination port ranges, both ends included; empty for any. Only with TCP or UDP.
+    /// Inclusive destination port ranges; empty matches any port. Valid only with TCP or UDP.
     #[serde(default)]
     pub destination_ports: Vec<(u16, u16)>,
 }
 
-/// What a rule does with the traffic it matches.
+/// Action applied to traffic that matches a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum Action {
-    /// Encrypt.
+    /// Encrypt the traffic.
     Permit,
-    /// Leave unencrypted.
+    /// Leave the traffic unencrypted.
     Deny,
 }
 
 impl GroupPolicy {
-    /// The rules of all security associations, as they are listed.
+    /// Iterates over the rules of all security associations, in list order.
     pub fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.security_associations.iter().flat_map(|it| &it.rules)
     }
@@ -281,7 +293,8 @@ impl Rule {
         self.source == self.destination && MEMBERS.contains(&self.source)
     }
 
-    /// Returns whether the rule matches these addresses, provided that both belong to pods of the group.
+    /// Returns whether the rule matches these addresses, provided that both belong to pods of the
+    /// group.
     pub fn matches_pods(&self, source: IpAddr, destination: IpAddr) -> bool {
         match self.is_between_members() {
             true => self.source.addr().is_ipv4() == source.is_ipv4() && !destination.is_multicast(),
@@ -289,15 +302,18 @@ impl Rule {
         }
     }
 
-    /// Lines it takes in a member's access list: one for each pair of its port ranges.
+    /// Returns the number of ACL entries that this rule expands to: one per pair of source and
+    /// destination port ranges.
     pub fn entries(&self) -> usize {
         self.source_ports.len().max(1) * self.destination_ports.len().max(1)
     }
 }
 
 impl EspEncryption {
-    /// Octets of keying material of one SA: the key and its 4-octet salt (RFC 9838 §3.4); with CBC the key, then that of
-    /// the HMAC.
+    /// Returns the length of one SA's keying material in bytes.
+    ///
+    /// AEAD ciphers use the key plus a 4-byte salt (RFC 9838 §3.4). CBC uses the encryption key
+    /// followed by the HMAC key.
     pub const fn keying_material_octets(self) -> usize {
         match self {
             Self::Aes256Gcm | Self::ChaCha20Poly1305 => 36,
@@ -309,7 +325,8 @@ impl EspEncryption {
         }
     }
 
-    /// Whether it is AES-CBC with an HMAC. Its IVs are random, so it needs no Sender-IDs.
+    /// Returns whether the algorithm is AES-CBC with an HMAC. CBC uses random IVs, so it needs no
+    /// Sender-IDs.
     pub const fn is_cbc(self) -> bool {
         match self {
             Self::Aes256Gcm | Self::Aes128Gcm | Self::ChaCha20Poly1305 => false,

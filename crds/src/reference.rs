@@ -1,4 +1,4 @@
-//! The reference page of the three kinds, made from the documentation of their fields.
+//! Generation of the CRD reference page from the field documentation.
 
 use serde_json::Value;
 
@@ -6,7 +6,8 @@ use crate::check::words;
 use crate::kind::Kind;
 use crate::{GROUP, VERSION};
 
-/// The page as Markdown: for each kind its fields in the order of their names, with type, bounds, default and rules.
+/// Renders the CRD reference as Markdown. Lists each kind's fields alphabetically, with type,
+/// bounds, default and validation rules.
 #[must_use]
 pub fn reference_markdown() -> String {
     let mut page = format!(
@@ -38,7 +39,7 @@ fn describe(page: &mut String, kind: Kind) {
     rules(page, schema, "");
 }
 
-/// One row for each field below `node`, and for what is inside it.
+/// Appends a table row for each field under `node`, recursively.
 fn fields(page: &mut String, node: &Value, path: &str) {
     for (name, child) in properties(node) {
         let path = format!("{path}.{name}");
@@ -56,7 +57,7 @@ fn fields(page: &mut String, node: &Value, path: &str) {
     }
 }
 
-/// Type and bounds in words.
+/// Describes the type and bounds of a schema node.
 fn type_of(node: &Value) -> String {
     let number = |key: &str| node.get(key).and_then(Value::as_i64);
     let up_to = |key: &str, unit: &str| {
@@ -85,7 +86,8 @@ fn type_of(node: &Value) -> String {
     }
 }
 
-/// Names the schema knows only to refuse them in clear words.
+/// Returns whether an enum value is in the schema only so that a CEL rule can reject it with a
+/// clear message.
 fn is_refused(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }
@@ -96,7 +98,7 @@ fn plain(value: &Value) -> String {
         .map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
 }
 
-/// One item for each rule of `node`, and of what is inside it.
+/// Appends a list item for each CEL rule at or under `node`.
 fn rules(page: &mut String, node: &Value, path: &str) {
     let own = node["x-kubernetes-validations"].as_array();
     for rule in own.into_iter().flatten() {
@@ -119,7 +121,7 @@ fn properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
     node["properties"].as_object().into_iter().flatten()
 }
 
-/// The description of `node`, fit for a cell of a table.
+/// Returns the description of `node`, escaped for a Markdown table cell.
 fn description(node: &Value) -> String {
     let description = text(&node["description"]);
     description.replace('\n', " ").replace('|', "\\|")

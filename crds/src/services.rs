@@ -1,56 +1,60 @@
-//! Services that a member translates itself: the field `services` of a member's configuration.
+//! The `services` field of a member's configuration: Services that the member DNATs itself.
 //!
-//! A node translates the address of a Service after the packet has left the pod. A packet that was encrypted towards a
-//! cluster address could never be translated, and one that was not encrypted would reach a member unencrypted. So a member
-//! translates, before encryption, every Service of its namespace that may lead to members or that rules concern.
+//! Normally the node translates a Service address after the packet has left the pod. The node
+//! cannot translate an encrypted packet, and an unencrypted packet would reach the backend member
+//! in plaintext. A member therefore translates, before encryption, every Service in its namespace
+//! that members may back or that a rule matches.
 //!
-//! The operator has applied what depends on the pod's place: `internalTrafficPolicy`, `trafficDistribution`, readiness.
-//! A member that finds a packet for [`Service::addresses`] and a listed port sends it to one of the endpoints of the
-//! packet's address family:
+//! The operator has already applied `internalTrafficPolicy`, `trafficDistribution` and readiness
+//! for this pod. For a packet to one of [`Service::addresses`] and a listed port, the member
+//! selects an endpoint of the same address family:
 //!
-//! 1. one of those in state [`EndpointState::Ready`], all alike;
-//! 2. else one of those in state [`EndpointState::Terminating`];
-//! 3. else none: the connection is refused in the pod. It never goes to the node, which may already know an endpoint.
+//! 1. any [`EndpointState::Ready`] endpoint, with equal probability;
+//! 2. otherwise any [`EndpointState::Terminating`] endpoint;
+//! 3. otherwise the connection is rejected in the pod. It is never passed to the node, which may
+//!    already have an endpoint for it.
 //!
-//! An established connection stays with its endpoint while that endpoint is listed in any state. Packets of datagram
-//! flows towards an endpoint that is no longer listed are to be given another one.
+//! An established connection keeps its endpoint while that endpoint is listed in any state.
+//! Datagram flows to a removed endpoint must be reassigned.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// All Services a member translates. Equal clusters give equal documents: lists are sorted, and have no duplicates.
+/// All Services that a member translates. Lists are sorted and deduplicated, so the same cluster
+/// state always serializes identically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Services {
     /// Addresses of the pod's own node, at which [`ServicePort::node_port`] is translated too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_addresses: Vec<IpAddr>,
-    /// The Services, by name.
+    /// The Services, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
 }
 
 impl Services {
-    /// Whether there is nothing to translate.
+    /// Returns whether there are no Services to translate.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()
     }
 }
 
-/// One Service.
+/// A Kubernetes Service that a member translates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Service {
-    /// `NAMESPACE/NAME`, for logs and people.
+    /// `NAMESPACE/NAME` of the Service, for logs and display.
     pub name: String,
-    /// Addresses to translate: cluster addresses of each family, external addresses, addresses of a load balancer.
+    /// Addresses to translate: the cluster IPs of each family, external IPs and load balancer IPs.
     pub addresses: Vec<IpAddr>,
-    /// With `sessionAffinity: ClientIP`, for how many seconds after its last connection the pod keeps its endpoint.
+    /// Timeout for `sessionAffinity: ClientIP`: the pod keeps its endpoint for this many seconds
+    /// after its last connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity_seconds: Option<u32>,
-    /// Its ports, by protocol and number.
+    /// The Service's ports, sorted by protocol and number.
     pub ports: Vec<ServicePort>,
 }
 
@@ -58,19 +62,20 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ServicePort {
-    /// Protocol.
+    /// Transport protocol.
     pub protocol: ServiceProtocol,
-    /// Port at [`Service::addresses`].
+    /// Port number on [`Service::addresses`].
     pub port: u16,
-    /// Port at [`Services::node_addresses`].
+    /// Node port number on [`Services::node_addresses`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_port: Option<u16>,
-    /// Where packets go, by address and port; an empty list refuses them.
+    /// Backend endpoints, sorted by address and port. If the list is empty, connections are
+    /// rejected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
 }
 
-/// Protocol of a port.
+/// Transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ServiceProtocol {
     /// Transmission Control Protocol.
@@ -96,28 +101,29 @@ impl ServiceProtocol {
     }
 }
 
-/// One endpoint.
+/// A backend endpoint of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Endpoint {
-    /// Address of a pod, or another one that an EndpointSlice names.
+    /// Address from the EndpointSlice, usually a pod IP.
     pub address: IpAddr,
-    /// Port there.
+    /// Target port on the endpoint.
     pub port: u16,
-    /// What may be sent to it.
+    /// Whether the endpoint is ready or terminating.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub state: EndpointState,
 }
 
-/// What may be sent to an endpoint.
+/// Readiness of a Service endpoint.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum EndpointState {
-    /// New connections.
+    /// The endpoint accepts new connections.
     #[default]
     Ready,
-    /// It is shutting down and still serves: what is established, and new connections only when no endpoint is ready.
+    /// The endpoint is shutting down. It serves established connections, and receives new
+    /// connections only if no endpoint is ready.
     Terminating,
 }
 

@@ -1,16 +1,18 @@
-//! Certificates for members outside of pods: what Kubernetes wants to be known of a signer.
+//! The Kubernetes CSR signer that issues certificates to members outside of pods.
 //!
-//! A gateway or VM has no pod's token, but whoever sets it up is known to the Kubernetes API. They make a
-//! `CertificateSigningRequest` for [`SIGNER`], in which the API server itself writes down who they are. The operator signs
-//! it when they may `create` the subresource [`SUBRESOURCE`] of the GroupMember that the request names.
+//! A gateway or VM has no service-account token, but its administrator can authenticate to the
+//! Kubernetes API. The administrator creates a `CertificateSigningRequest` for [`SIGNER`], and the
+//! API server records the requester's identity. The operator signs the request if the requester may
+//! `create` the [`SUBRESOURCE`] of the requested GroupMember.
 //!
-//! * **Names**: the request has one subject alternative name, the DNS name [`crate::pod::identity`] of a GroupMember and
-//!   its namespace. Of the rest of the request only the key is used.
-//! * **Usages**: [`USAGES`], or some of them. The certificate has all.
-//! * **Lifetime**: at most seven days, `expirationSeconds` changes nothing. Renew it after a third.
-//! * **Trust**: the last certificate of the answer is the authority that issued those of the group's key servers. It is no
-//!   intermediate one.
-//! * **Authorities** are not signed.
+//! * **Names**: the request has one subject alternative name, the DNS name [`crate::pod::identity`]
+//!   of a GroupMember and its namespace. Apart from that name, only the public key is used.
+//! * **Usages**: any subset of [`USAGES`]. The certificate always has all of them.
+//! * **Lifetime**: at most seven days; `expirationSeconds` is ignored. Renew the certificate after
+//!   a third of its lifetime.
+//! * **Trust**: the last certificate in the response is the CA of the group's key servers, not an
+//!   intermediate.
+//! * **CA certificates** are never issued.
 
 /// `spec.signerName` of the request.
 pub const SIGNER: &str = "getvpn.dev/group-member";
@@ -18,8 +20,8 @@ pub const SIGNER: &str = "getvpn.dev/group-member";
 /// `spec.usages` of the request.
 pub const USAGES: [&str; 3] = ["digital signature", "client auth", "server auth"];
 
-/// The resource whose subresource [`SUBRESOURCE`] stands for the right to be a GroupMember.
+/// The RBAC resource whose [`SUBRESOURCE`] grants permission to obtain a GroupMember's certificate.
 pub const RESOURCE: &str = "groupmembers";
 
-/// See [`RESOURCE`]. It exists in roles only.
+/// Virtual subresource of [`RESOURCE`] that exists only in RBAC rules.
 pub const SUBRESOURCE: &str = "certificate";

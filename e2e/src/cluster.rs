@@ -1,4 +1,5 @@
-//! The rig of the cluster tests: a real Kubernetes that `cargo xtask cluster up` started, with the chart installed.
+//! Test harness for a real Kubernetes cluster, started by `cargo xtask cluster up` and with the
+//! Helm chart installed.
 
 mod api;
 mod fixtures;
@@ -24,7 +25,7 @@ pub use watch::{ClusterWatch, Seen};
 
 /// Namespace of the operator.
 pub const SYSTEM: &str = "getvpn-system";
-/// Image of pods that tests make.
+/// The container image for test pods.
 pub const TOOLS: &str = concat!("getvpn/e2e-tools:", env!("CARGO_PKG_VERSION"));
 
 /// Kinds that [`Cluster::apply`] sends without kubectl.
@@ -39,21 +40,23 @@ const WORKLOAD_KINDS: [&str; 8] = [
     "StatefulSet",
 ];
 
-/// Errors, in lower case, after which a request is retried, as controllers retry it.
+/// Lowercase substrings of transient errors. Requests that fail with these are retried, as a
+/// controller would retry them.
 const TRANSIENT_ERRORS: [&str; 8] = [
     "failed calling webhook",
-    // A policy whose kind of parameters was made or removed just now.
+    // An admission policy fails briefly after its parameter kind is created or deleted.
     "failed to configure",
-    // A namespace gets its account, and an old one of the same name goes, in the background.
+    // Kubernetes creates a namespace's service account, and deletes an old namespace of the same
+    // name, asynchronously.
     "error looking up service account",
     "object is being deleted",
     "tls handshake timeout",
     "connection refused",
     "error dialing backend",
-    // etcd waits for seven seconds, and a busy machine may stand still for longer.
+    // etcd times out after seven seconds, and a busy machine can stall for longer.
     "etcdserver: request timed out",
 ];
-/// How long a request is retried.
+/// The maximum time spent retrying a request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
@@ -62,7 +65,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The cluster that runs.
+    /// Connects to the running test cluster and checks that the operator is installed.
     pub fn running() -> Result<Self> {
         let connect = || {
             let place = Place::from_environment()?;
@@ -81,7 +84,7 @@ impl Cluster {
         self.api.runtime.block_on(requests(&self.api.client))
     }
 
-    /// Runs kubectl; what it wrote.
+    /// Runs kubectl and returns its stdout.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         retry(|| {
             let output = kubectl::kubectl(&self.place)?.args(arguments).output()?;
@@ -96,7 +99,7 @@ impl Cluster {
         })
     }
 
-    /// Runs kubectl with `input`; what it wrote.
+    /// Runs kubectl with `input` on stdin and returns its stdout.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> Result<String> {
         retry(|| {
             let mut command = kubectl::kubectl(&self.place)?;
@@ -104,7 +107,8 @@ impl Cluster {
         })
     }
 
-    /// Applies YAML to a namespace. getvpn's resources and Secrets go through `kubectl apply`, as those of users do.
+    /// Applies YAML to a namespace. getvpn resources and Secrets are applied with `kubectl apply`,
+    /// as a user would apply them.
     pub fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
         let objects: Vec<Value> = serde_saphyr::from_multiple(yaml)?;
         let is_workload = |object| WORKLOAD_KINDS.contains(&kind_of(object));
@@ -117,7 +121,7 @@ impl Cluster {
             .try_for_each(|object| retry(|| self.api.apply(namespace, object)))
     }
 
-    /// Creates an object that has no namespace, and returns the response.
+    /// Creates a cluster-scoped object and returns the response.
     pub fn create(&self, object: &Value) -> Result<Value> {
         retry(|| self.api.create(object))
     }
@@ -127,13 +131,13 @@ impl Cluster {
         retry(|| self.api.get(arguments)).with_context(|| format!("get {}", arguments.join(" ")))
     }
 
-    /// Items of a list as JSON.
+    /// Lists objects like `kubectl get` and returns the `items` array.
     pub fn items(&self, arguments: &[&str]) -> Result<Vec<Value>> {
         let list = self.json(arguments)?;
         Ok(list["items"].as_array().cloned().unwrap_or_default())
     }
 
-    /// Runs a program in the container of a pod; what it wrote.
+    /// Runs a command in a pod's container and returns its stdout.
     pub fn exec(
         &self,
         namespace: &str,
@@ -144,22 +148,23 @@ impl Cluster {
         retry(|| self.api.exec(namespace, pod, container, program))
     }
 
-    /// A program in the network of a machine of the cluster.
+    /// Builds a command that runs `program` in the network namespace of the cluster machine
+    /// `machine`.
     pub fn on_machine(&self, machine: &str, program: &str) -> Command {
         processes::inside(&e2e_cluster::names::of(&self.place, machine), program)
     }
 
-    /// The pods of the operator.
+    /// Returns the operator's pods.
     pub(crate) fn operators(&self) -> Result<Vec<Value>> {
         let label = "app.kubernetes.io/component=operator";
         self.items(&["-n", SYSTEM, "pods", "-l", label])
     }
 
-    /// The sum of the operators' metrics whose lines begin so.
+    /// Sums the metric samples that start with `prefix` across all operator pods.
     pub fn of_operators(&self, start: &str) -> Result<f64> {
         let mut sum = 0.0;
         for operator in self.operators()? {
-            // One that is only being made has counted nothing.
+            // Skip a pod without an IP address: it is still starting and has no metrics yet.
             let Ok(address) = ip(&operator) else { continue };
             let mut ask = self.on_machine(NODES[0], "curl");
             ask.args(["-sf", "-m", "30", &format!("http://{address}:8080/metrics")]);
@@ -171,15 +176,14 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Waits until a rollout is done.
+    /// Waits for the rollout of `workload` to complete.
     pub fn rolled_out(&self, namespace: &str, what: &str, limit: Duration) -> Result<()> {
         let timeout = format!("--timeout={}s", limit.as_secs());
         self.kubectl(&["-n", namespace, "rollout", "status", what, &timeout])
             .map(drop)
     }
 
-    /// Asks again and again until the answer is something.
-    /// Errors: At the deadline, with the last reason.
+    /// Calls `poll` until it returns a value. Fails after `timeout` with the last error.
     pub fn wait_for<T>(
         what: &str,
         limit: Duration,
@@ -189,7 +193,7 @@ impl Cluster {
     }
 }
 
-/// Repeats a request while it fails with one of [`TRANSIENT_ERRORS`].
+/// Retries a request while it fails with one of [`TRANSIENT_ERRORS`].
 fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {

@@ -1,4 +1,5 @@
-//! Compares the interfaces of each release, as recorded in `e2e/releases`, with those of this build.
+//! Checks this build's public interface against the interface of each release recorded in
+//! `e2e/releases`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,10 +8,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// Objects whose keys are data and not part of an interface.
+/// JSON objects whose keys are arbitrary data and therefore not part of the interface.
 const FREE_FORM: [&str; 4] = ["annotations", "drops", "labels", "managedFields"];
 
-/// Returns the directory of each release. Its name is the commit.
+/// Returns the directories of the recorded releases, each named after its commit.
 pub fn releases() -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(root())?.map(|entry| Ok(entry?.path()));
     let mut releases = entries.collect::<Result<Vec<_>>>()?;
@@ -68,8 +69,8 @@ impl Interface {
         }
     }
 
-    /// Fails unless this has every line of the file `name` of every release. While a release is being recorded, writes the
-    /// file instead.
+    /// Checks that this interface contains every line of the file `name` of every release. While a
+    /// release is being recorded, writes that file instead.
     pub fn check(&self, name: &str) -> Result<()> {
         if let Some(commit) = recording() {
             let text: String = self.0.iter().map(|line| format!("{line}\n")).collect();
@@ -91,7 +92,8 @@ impl Interface {
         Ok(())
     }
 
-    /// Returns the recorded lines that this lacks. A change `OLD => NEW` accepts lines that start with `NEW` instead of `OLD`.
+    /// Returns the recorded lines that this interface lacks. An entry `OLD => NEW` in `changes`
+    /// allows a line's prefix `OLD` to be replaced by `NEW`.
     fn missing<'a>(&self, recorded: &'a str, changes: &str) -> Vec<&'a str> {
         let changes: Vec<_> = changes
             .lines()

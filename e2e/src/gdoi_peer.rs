@@ -1,4 +1,4 @@
-//! Runs the Python implementation of GDOI in `e2e/interop/gdoi`, which stands in for routers.
+//! Runs the Python GDOI implementation in `e2e/interop/gdoi`, which simulates routers in tests.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -22,7 +22,7 @@ fn script(name: &str) -> PathBuf {
     scripts.join(name)
 }
 
-/// A running script. Dropping it kills the script.
+/// A running Python GDOI script, killed on drop.
 pub struct Peer {
     process: Child,
     directory: TempDir,
@@ -38,7 +38,7 @@ impl Peer {
         Ok(Self { process, directory })
     }
 
-    /// Starts a member that registers once and then follows rekeys.
+    /// Starts a GDOI member that registers once and then processes rekeys.
     pub fn member(
         namespace: &str,
         local: Ipv4Addr,
@@ -58,7 +58,7 @@ impl Peer {
         fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
-    /// Waits for a line of the log that starts with `start`.
+    /// Waits for a log line that starts with `prefix`.
     pub fn wait_for(&self, start: &str) -> Result<()> {
         let found = || {
             Ok(self
@@ -81,22 +81,22 @@ impl Peer {
         hex::decode(log.lines().find_map(|line| line.strip_prefix(&start))?).ok()
     }
 
-    /// Returns whether the script succeeded, once it has exited.
+    /// Returns whether the script exited successfully, or `None` if it is still running.
     pub fn exited(&mut self) -> Result<Option<bool>> {
         Ok(self.process.try_wait()?.map(|status| status.success()))
     }
 
     /// Kills the script and keeps its log.
     pub fn stop(&mut self) {
-        // It may have exited already.
+        // Ignore errors, because the script may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 
-    /// Returns the output of `known-answers.py`, which derives every key, hash and signature of this member again from its
-    /// Ethernet frames.
+    /// Runs `known-answers.py` and returns its output. The script recomputes every key, hash and
+    /// signature of this member from the captured Ethernet `frames`.
     pub fn derive_again(&self, frames: &[&[u8]]) -> Result<String> {
-        // The format of tcpdump, without timestamps.
+        // Write the frames in pcap layout, with a zeroed file header and zeroed timestamps.
         let mut capture = vec![0; 24];
         for frame in frames {
             let length = u32::try_from(frame.len())?.to_le_bytes();

@@ -1,7 +1,8 @@
-//! End-to-end tests on real processes, network namespaces and independent tools.
+//! Support for end-to-end tests with real processes, network namespaces and third-party tools.
 //!
-//! The lab of `kubectl-getvpn` is the rig: tests start it as a user does, run traffic through it,
-//! break it, and let outside judges (a capture in the core, tshark, scapy, strongSwan, OpenSSL) decide.
+//! Tests start the `kubectl-getvpn` lab as a user would, send traffic through it and inject faults.
+//! They verify the results with independent tools: a packet capture in the core network, tshark,
+//! scapy, strongSwan and OpenSSL.
 
 pub mod bench;
 pub mod cluster;

@@ -1,11 +1,12 @@
-//! What the programs of this crate have in common.
+//! Helpers shared by this crate's binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 
-/// The exit code for a run that says whether all its checks passed. An error is printed.
+/// Converts the result of a run to an exit code, printing any error. `Ok(true)` means that all
+/// checks passed.
 pub fn exit_code(passed: Result<bool>) -> ExitCode {
     match passed {
         Ok(true) => ExitCode::SUCCESS,
@@ -17,7 +18,8 @@ pub fn exit_code(passed: Result<bool>) -> ExitCode {
     }
 }
 
-/// The directory of the product's programs: the chosen one, or that of this program.
+/// Returns the directory of the getvpn binaries: `explicit` if given, otherwise the directory of
+/// the current executable.
 pub fn directory(chosen: Option<&Path>) -> Result<PathBuf> {
     if let Some(chosen) = chosen {
         return Ok(chosen.to_owned());

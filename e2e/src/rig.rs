@@ -1,4 +1,5 @@
-//! A lab that a test owns: brought up as a user does it, judged from outside, gone at the end.
+//! Test harness that starts a lab as a user would, observes it from outside and tears it down
+//! afterwards.
 
 mod keys;
 mod processes;
@@ -23,31 +24,31 @@ use crate::wire::Recording;
 
 /// UDP port of test traffic.
 const PORT: u16 = 20_000;
-/// How long anything that is waited for here may take.
+/// The timeout for every wait in the test harness.
 const LIMIT: Duration = Duration::from_secs(120);
-/// How long an answer to a ping may take, in seconds: longer than a busy machine stands still.
+/// The ping timeout in seconds, long enough to outlast a stall on a busy machine.
 const PING: u32 = 10;
-/// How often a member that runs and does not answer within the lab's limit is asked again.
+/// The number of retries when a running member's status query fails or times out.
 const ASKED_AGAIN: usize = 3;
 
-/// A lab that goes down when it is dropped.
+/// A lab owned by a test, torn down on drop.
 pub struct Rig {
     pub lab: Lab,
     name: LabName,
 }
 
-/// A capture in the core with its judge.
+/// A running capture that audits the packets crossing the lab's core network.
 pub struct Watch(LiveCapture<Audit>);
 
 impl Watch {
-    /// Ends the capture; what it saw.
+    /// Stops the capture and returns the audit report.
     pub fn finish(self) -> Result<AuditReport> {
         let (audit, dropped) = self.0.finish()?;
         Ok(audit.report(dropped))
     }
 }
 
-/// The file of an example.
+/// Returns the path of the file `name` in `examples/`.
 pub fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../examples")
@@ -55,12 +56,12 @@ pub fn example(name: &str) -> PathBuf {
 }
 
 impl Rig {
-    /// Brings a lab up from a file, quietly.
+    /// Starts a lab from a YAML file without printing progress.
     pub fn up(file: &Path, name: &str, members: Option<u16>) -> Result<Self> {
         Self::up_with(file, name, members, &mut Progress::silent())
     }
 
-    /// Brings a lab up and shows progress.
+    /// Starts a lab from a YAML file and reports its progress.
     pub fn up_with(
         file: &Path,
         name: &str,
@@ -81,7 +82,7 @@ impl Rig {
         })
     }
 
-    /// Brings a lab up from an example with all its times multiplied by `scale`.
+    /// Starts a lab from an example, with all durations multiplied by `scale`.
     pub fn up_scaled(file: &str, name: &str, members: Option<u16>, scale: &str) -> Result<Self> {
         let text = std::fs::read_to_string(example(file))?;
         let annotated = text.replacen(
@@ -92,14 +93,14 @@ impl Rig {
         Self::up_text(&annotated, name, members)
     }
 
-    /// Brings a lab up from the text of a file.
+    /// Starts a lab from a YAML string.
     pub fn up_text(text: &str, name: &str, members: Option<u16>) -> Result<Self> {
         let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
         std::fs::write(file.path(), text)?;
         Self::up(file.path(), name, members)
     }
 
-    /// The first group's name.
+    /// Returns the name of the first group.
     pub fn group(&self) -> String {
         let first = self.lab.groups.first();
         first.map_or_else(String::new, |group| group.policy.name.clone())
@@ -109,20 +110,21 @@ impl Rig {
         self.lab.members().cloned().collect()
     }
 
-    /// Pings every ordered pair of members once; answers how many replied and how many pairs there are.
+    /// Pings every ordered pair of members once. Returns the number of replies and the number of
+    /// pairs.
     pub fn ping_all(&self) -> Result<(usize, usize)> {
         let pairs = ping::all_pairs(&self.lab);
         let silent = ping::unanswered(&pairs, false, PING)?;
         Ok((pairs.len() - silent.len(), pairs.len()))
     }
 
-    /// Whether one member's ping over IPv6 is answered by another.
+    /// Returns whether member `from` can ping member `to` over IPv6.
     pub fn ping_ipv6(&self, from: &str, to: &str) -> Result<bool> {
         let pair = (self.lab.node(from)?, self.lab.node(to)?);
         Ok(ping::unanswered(&[pair], true, PING)?.is_empty())
     }
 
-    /// Starts to capture in the core and to judge.
+    /// Starts capturing and auditing the packets on the core network.
     pub fn watch(&self) -> Result<Watch> {
         let audit = Audit::new(&self.lab, CANARY);
         let core = self.name.core_namespace();
@@ -133,12 +135,13 @@ impl Rig {
         Ok(Watch(live))
     }
 
-    /// Starts to keep every packet that crosses the core.
+    /// Starts recording every packet that crosses the core network.
     pub fn record(&self) -> Result<Recording> {
         Recording::start(&self.lab)
     }
 
-    /// Runs a program in the namespace of a node, or in the `core`.
+    /// Runs a command in the network namespace of `node` and returns its stdout. The name `core`
+    /// selects the core network.
     pub fn run(&self, node: &str, program: &[&str]) -> Result<String> {
         let namespace = match node {
             "core" => self.name.core_namespace(),
@@ -149,7 +152,7 @@ impl Rig {
         Ok(::processes::run(command.args(arguments))?)
     }
 
-    /// The rows of the first group's table of members.
+    /// Returns the first group's member list from the admin API.
     pub fn member_rows(&self) -> Result<Vec<MemberRow>> {
         let group = self.group();
         Ok(
@@ -159,7 +162,7 @@ impl Rig {
         )
     }
 
-    /// Starts numbered packets between two members.
+    /// Starts sending sequence-numbered UDP packets from one member to another.
     pub fn traffic(&self, from: &str, to: &str, rate: u32) -> Result<Traffic> {
         let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
         Traffic::start(&Plan {
@@ -171,7 +174,8 @@ impl Rig {
         })
     }
 
-    /// Starts numbered packets from a member to a multicast group that another member listens to.
+    /// Starts sending sequence-numbered UDP packets from member `from` to a multicast group that
+    /// member `to` joins.
     pub fn multicast(
         &self,
         from: &str,
@@ -183,15 +187,18 @@ impl Rig {
         Traffic::start(&Plan {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), group),
-            // One for each listener: else it would hear every stream to the group, and count it as its own.
+            // Use a separate port per listener, so that it does not count other streams sent to the
+            // same multicast group.
             port: PORT + u16::from(to.addresses.ipv4.octets()[2]),
             rate,
-            // Two of them are longer than the links' MTU: a router of multicast must not meet them as one.
+            // Two packets of this size exceed the link MTU. This checks that a multicast router
+            // never receives them merged into one.
             size: 1_200,
         })
     }
 
-    /// The first group as its primary sees it, and the primary's name. While there is none it is waited for.
+    /// Returns the primary's name and its status of the first group, waiting for a primary if
+    /// necessary.
     pub fn primary(&self) -> Result<(String, GroupStatus)> {
         let status = self.leader()?;
         let mut groups = status.groups.into_iter();
@@ -200,7 +207,8 @@ impl Rig {
         Ok((status.name, group))
     }
 
-    /// The primary's term: a higher one means that there was an election, as a pause of the machine can cause one.
+    /// Returns the primary's Raft term. An increase indicates an election, which a stall of the
+    /// machine can trigger.
     pub fn term(&self) -> Result<u64> {
         Ok(self.leader()?.term)
     }
@@ -212,7 +220,7 @@ impl Rig {
         })
     }
 
-    /// State of a member.
+    /// Returns a member's status from its control socket.
     pub fn member(&self, name: &str) -> Result<Value> {
         let node = self.lab.node(name)?;
         let mut answer = control::status(node);
@@ -225,7 +233,7 @@ impl Rig {
         Ok(answer?)
     }
 
-    /// Registrations that succeeded, over all running members.
+    /// Returns the total number of successful registrations of all members.
     pub fn registrations(&self) -> Result<u64> {
         let mut sum = 0;
         for node in self.lab.members() {
@@ -237,14 +245,14 @@ impl Rig {
         Ok(sum)
     }
 
-    /// Asks again and again until the answer is something.
-    /// Errors: At the deadline, with the last reason.
+    /// Calls `poll` until it returns a value. Fails after `timeout` with the last error.
     pub fn wait_for<T>(
         what: &str,
         limit: Duration,
         look: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
-        // For each look a member runs `nft`: without a pause it would have little time for anything else.
+        // Each status query makes a member run `nft`, so polling without a delay would starve the
+        // member.
         crate::waiting::wait_for(what, limit, Duration::from_millis(50), look)
     }
 }

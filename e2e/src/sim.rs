@@ -1,14 +1,19 @@
-//! Deterministic simulation: whole worlds of key servers and members, from one seed.
+//! Deterministic simulation of key servers and members, driven by a seed.
 //!
-//! The deciding parts of the product run as they are: `keyserver_core` with its replicated state, `gm_core` with the
-//! member's state machine and its packet path, `gikev2` at both ends, real ciphers. What surrounds them is simulated:
-//! a network that loses, delays, repeats and reorders datagrams and falls apart; a consensus that orders commands,
-//! forgets to say what became of them and changes its leader; disks that keep what was acknowledged and lose the rest;
-//! wall clocks that jump; processes that stop, freeze and start again. Time is virtual and jumps from event to event.
+//! The sans-I/O production code runs unmodified: `keyserver_core` with its replicated state,
+//! `gm_core` with the member state machine and packet path, `gikev2` on both sides, and real
+//! ciphers.
 //!
-//! A run has two phases. While faults happen, only safety is asked for ([`Rule`]). Then everything heals, and the world
-//! must come to one set of keys and lose no packet. The same seed gives the same run, event by event, which the hash of
-//! its trace shows. [`Plant`] puts a defect into a world on purpose, to see that the rules find it.
+//! The environment is simulated. The network drops, delays, duplicates and reorders datagrams, and
+//! can be partitioned. The consensus layer orders commands, loses responses and changes leaders.
+//! Disks keep only acknowledged writes. Wall clocks jump. Processes crash, freeze and restart.
+//! Virtual time advances directly to the next event.
+//!
+//! A run has two phases. While faults are injected, only safety is checked ([`Invariant`]). Then
+//! all faults are removed, and the members must converge on one set of keys and lose no packets.
+//!
+//! The same seed produces the same events, as the trace hash confirms. [`InjectedBug`] adds a
+//! deliberate bug to verify that the invariants detect it.
 
 mod audit;
 mod chance;
@@ -30,72 +35,75 @@ pub use plant::Plant;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// What became of a world in which no rule was broken.
+/// The result of a simulation run that violated no invariant.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// SHA-256 over everything that happened, in its order.
+    /// A SHA-256 hash chain over all events of the run, in order.
     pub trace: [u8; 32],
     pub simulated: Duration,
-    /// How often things happened that a set of runs must have seen.
+    /// Counts of the scenarios that the run exercised.
     pub seen: Seen,
 }
 
-/// Counts of rare things: a set of runs without one of them has not tested it.
+/// Counters for the scenarios that the simulation should exercise. A counter that stays at zero
+/// across all runs reveals a coverage gap.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Datagrams that were carried.
+    /// Datagrams sent on the simulated network.
     pub datagrams: u64,
-    /// Datagrams that were lost.
+    /// Datagrams dropped by the simulated network.
     pub lost: u64,
-    /// Datagrams that came twice.
+    /// Datagrams duplicated by the simulated network.
     pub repeated: u64,
     pub committed: u64,
-    /// Commands committed whose proposer was not told.
+    /// Commands that were committed although their proposer saw a failure.
     pub unknown: u64,
-    /// Commands that came to the log twice.
+    /// Commands that were appended to the log twice.
     pub proposed_twice: u64,
-    /// Changes of the leader.
+    /// Leader elections.
     pub elections: u64,
-    /// Rekeys sent by another key server than the first that sent them.
+    /// Rekeys retransmitted by a key server other than the original sender.
     pub resent_by_another: u64,
-    /// Key servers started again from their disk.
+    /// Key servers restarted from their persisted state.
     pub restarts: u64,
     /// Key servers that lost their disk.
     pub disks_lost: u64,
-    /// Restores of one key server, of two, and of all of them from an old backup.
+    /// Restores from an old backup, counted separately for one, two and all key servers.
     pub one_restored: u64,
     pub two_restored: u64,
     pub all_restored: u64,
-    /// Key servers that discarded their log because restored ones had continued without it.
+    /// Key servers that discarded their log because it had diverged from the log of restored key
+    /// servers.
     pub diverged: u64,
-    /// Times that a primary replaced all keys because its state may have been old.
+    /// Key resets, in which a primary replaced all keys because its state may have been stale.
     pub resets: u64,
-    /// Evictions that a key server repeated after the others had lost them.
+    /// Evictions that a key server reapplied after a restore had removed them from the log.
     pub evictions_repeated: u64,
-    /// How often all key servers stood still together.
+    /// Simultaneous suspensions of all key servers.
     pub standstills: u64,
     pub member_restarts: u64,
     /// Rekeys accepted by members.
     pub rekeys_accepted: u64,
     pub registrations: u64,
-    /// Registrations in a partition or at a failed key server that went on to another.
+    /// Registration attempts that failed because of a partition or a key server failure, so that
+    /// the member tried another key server.
     pub failed_registrations: u64,
-    /// Registrations with a key server that reached no quorum.
+    /// Registrations served by a key server without a quorum.
     pub without_quorum: u64,
     pub evictions: u64,
-    /// Packets that left unencrypted because an explicit deny names them.
+    /// Packets sent unencrypted because they matched an explicit deny rule.
     pub clear: u64,
     pub sealed: u64,
-    /// Packets opened by their receiver.
+    /// Packets successfully decrypted by their receiver.
     pub opened: u64,
     /// Packets that a member dropped because it had no keys.
     pub held_back: u64,
-    /// Packets refused as repeated.
+    /// Packets rejected by the anti-replay check.
     pub replays_refused: u64,
 }
 
 impl Seen {
-    /// Names and counts, for tables and to find what never happened.
+    /// Returns each counter with its label, for printing and for finding coverage gaps.
     pub fn counts(mut self) -> [(&'static str, u64); 28] {
         self.table().map(|(name, count)| (name, *count))
     }
@@ -144,66 +152,70 @@ impl Seen {
     }
 }
 
-/// Runs the world of a seed, with a defect when one is planted.
-/// Errors: The first rule that was broken, with when and how.
+/// Runs the simulation for `seed`, optionally with an injected bug. Fails with the first invariant
+/// violation.
 pub fn run(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
     world::World::new(seed, plant).run()
 }
 
-/// Runs a day of a group that encrypts everything but what an explicit deny names, with a defect when one is planted.
-/// Every datagram that leaves a machine is judged.
+/// Simulates 24 hours of a group that encrypts all traffic except an explicit deny, optionally with
+/// an injected bug. Every outgoing datagram is checked.
 pub fn run_day(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
     world::World::day(seed, plant)
 }
 
-/// How key servers lose their quorum in [`run_outage`].
+/// The quorum loss scenario for [`run_outage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// Of five key servers, the last two are apart from the others, together with the last two of five members.
+    /// The last two of five key servers and the last two of five members are partitioned from the
+    /// rest.
     TwoOfFive,
-    /// Of two key servers, the primary dies.
+    /// The primary of two key servers crashes.
     OneOfTwo,
 }
 
-/// What was seen of an outage in which no rule was broken.
+/// The result of an outage simulation that violated no invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survived {
-    /// Rekeys that were committed while it lasted.
+    /// The number of rekeys committed during the outage.
     pub rekeys: u64,
-    /// Members that registered without a quorum.
+    /// The number of registrations served without a quorum.
     pub registered: u64,
-    /// From its end until everything was in order again.
+    /// The time from the end of the outage until the group converged.
     pub healed_after: Duration,
 }
 
-/// Runs a world in which nothing goes wrong but one outage, which lasts for three lives of a key. Members start again
-/// meanwhile. Key servers without a quorum must say so and change nothing, and nobody else may lead beside the primary.
+/// Simulates a single outage that lasts three TEK lifetimes, during which some members restart.
+///
+/// Key servers without a quorum must report that role and leave their state unchanged. There must
+/// be at most one primary.
 pub fn run_outage(seed: u64, outage: Outage) -> Result<Survived, Violation> {
     world::World::survive(seed, outage)
 }
 
-/// What happens in [`run_event`].
+/// The disruption that [`run_event`] simulates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The machines of all key servers stand still for so long, and their clocks with them. Then a member starts again.
+    /// All key server hosts and their clocks are suspended for `duration`. Afterwards, a member
+    /// restarts.
     StandStill {
         time: Duration,
-        /// Whether their wall clocks are set right afterwards.
+        /// Whether the wall clocks are corrected after resuming.
         corrected: bool,
     },
-    /// An administrator changes how many bits a Sender-ID has: everybody has to register again.
+    /// An administrator changes the Sender-ID length, which forces all members to re-register.
     NewEpoch,
     /// All key servers start from a backup that lacks the last registration of a member.
     Restore,
 }
 
-/// Runs a world whose keys live for an hour, in which nothing happens but `event`, and answers how long it took until
-/// everything was in order. Without a fault no packet may be lost meanwhile.
+/// Simulates a single disruption in a group with one-hour keys, and returns the time until the
+/// group converged. Except for a suspension, no packet may be lost in the meantime.
 pub fn run_event(seed: u64, event: Event) -> Result<Duration, Violation> {
     world::World::meet(seed, event)
 }
 
-/// As [`run`], and tells `listener` what happens, and when: for people who look for the cause of a violation.
+/// Like [`run`], but passes each event and its time to `listener`, to help debug a violation.
 pub fn run_told(
     seed: u64,
     plant: Option<Plant>,

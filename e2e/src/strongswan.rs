@@ -10,20 +10,20 @@ use anyhow::{Context, Result, bail};
 use processes::Daemon;
 use tempfile::TempDir;
 
-/// How long charon may take to open its control socket.
+/// The timeout for charon to open its control socket.
 const START: Duration = Duration::from_secs(120);
 
 /// A running charon with its own configuration directory and control socket.
 pub struct Charon {
     namespace: String,
-    // Dropped from the top: the process ends before its files go.
+    // Fields drop in declaration order, so the process stops before its files are removed.
     process: Daemon,
     directory: TempDir,
 }
 
 impl Charon {
-    /// Starts charon in `namespace`. `swanctl` is the text of its `swanctl.conf`; `files` are put below the
-    /// configuration directory, for example `x509/peer.pem`.
+    /// Starts charon in `namespace`. `swanctl` is the content of its `swanctl.conf`. `files` are
+    /// written relative to the configuration directory, for example `x509/peer.pem`.
     pub fn start(namespace: &str, swanctl: &str, files: &[(&str, &[u8])]) -> Result<Self> {
         let directory = tempfile::tempdir().context("directory for charon")?;
         let path = directory.path();
@@ -47,7 +47,7 @@ impl Charon {
         Ok(charon)
     }
 
-    /// Runs `swanctl` against this charon and answers what it printed.
+    /// Runs `swanctl` against this charon and returns its stdout and stderr.
     pub fn swanctl(&self, arguments: &[&str]) -> Result<String> {
         let output = inside(&self.namespace, self.directory.path(), "swanctl")
             .args(arguments)
@@ -63,7 +63,7 @@ impl Charon {
         Ok(printed)
     }
 
-    /// What charon has logged so far.
+    /// Returns the current contents of charon's log.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.path().join("charon.log")).unwrap_or_default()
     }

@@ -1,7 +1,8 @@
-//! Numbered UDP packets from one namespace to another: how many were lost, and when.
+//! Sends sequence-numbered UDP packets between network namespaces and measures loss and gaps.
 //!
-//! Sender and receiver are threads of this process that have entered the namespaces, so the packets
-//! pass the kernel, the members' data path and the lab's wires exactly like those of any program.
+//! The sender and receiver are threads of this process with sockets in those namespaces. Their
+//! packets traverse the kernel, the members' data path and the lab's links like those of any
+//! application.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,23 +16,25 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 use testbed::namespace;
 
-/// Octets that every packet carries; a capture that sees them has seen traffic unencrypted.
+/// A marker included in every test packet. If it appears in a capture, traffic was sent
+/// unencrypted.
 pub const CANARY: &[u8] = b"getvpn-end-to-end-canary";
 
-/// Socket buffers that hold several seconds of traffic, so that the rig itself loses nothing.
+/// The socket receive buffer size. It holds several seconds of traffic, so that the test harness
+/// itself drops no packets.
 const BUFFER: usize = 64 << 20;
-/// How often the sender looks at the clock.
+/// The interval at which the sender wakes up to send the packets that are due.
 const TICK: Duration = Duration::from_millis(2);
-/// How long the receiver waits for a packet before it looks at anything else.
+/// The receiver's read timeout, after which it checks whether the sender has finished.
 const LOOK: Duration = Duration::from_millis(100);
-/// Looks in vain, one after the other, until what was sent and has not come counts as lost. By the clock a machine that stands
-/// still would lose what is on its way.
+/// The number of consecutive read timeouts after which outstanding packets count as lost. A
+/// deadline is not used, because a stall of the machine would make in-flight packets appear lost.
 const LOOKS_IN_VAIN: u32 = 30;
-/// Packets that the sender makes up for at once when it wakes up late. The kernel's queue between two namespaces holds a
-/// thousand: had a pause of the machine held up more, the rig itself would lose them.
+/// The maximum number of packets sent to catch up after a late wake-up. The kernel's queue between
+/// two namespaces holds 1,000 packets, so an unlimited burst after a stall would itself cause loss.
 const MOST_AT_ONCE: u128 = 256;
 
-/// Where traffic runs, and how much.
+/// The endpoints, rate and packet size of a test stream.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Namespace and address of the sender.
@@ -40,36 +43,37 @@ pub struct Plan {
     pub to: (String, IpAddr),
     /// UDP port of the receiver.
     pub port: u16,
-    /// Packets a second.
+    /// The send rate in packets per second.
     pub rate: u32,
-    /// Octets of UDP payload, at least canary and number.
+    /// The UDP payload size in bytes. It is increased if necessary to fit the canary and the
+    /// sequence number.
     pub size: usize,
 }
 
-/// What became of the packets.
+/// Delivery statistics of a test stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
     pub sent: u64,
     pub received: u64,
-    /// Packets the kernel refused to send, because the member or the guard dropped them locally.
+    /// Packets that failed to send because the member or its firewall dropped them locally.
     pub refused: u64,
     /// Packets received more than once.
     pub repeated: u64,
-    /// Longest time without a packet at the receiver, between the first and the last one.
+    /// The longest interval between two consecutively received packets.
     pub longest_gap: Duration,
 }
 
 impl Report {
-    /// Packets sent and never received.
+    /// Returns the number of packets that were sent but never received.
     pub fn lost(&self) -> u64 {
         self.sent.saturating_sub(self.received)
     }
 }
 
-/// Traffic that runs until [`Traffic::stop`].
+/// A test stream that runs until [`Traffic::stop`] is called.
 pub struct Traffic {
     progress: Arc<Progress>,
-    /// Answers how many packets were refused.
+    /// The sender thread, which returns the number of locally rejected packets.
     sender: JoinHandle<io::Result<u64>>,
     receiver: JoinHandle<io::Result<Received>>,
 }
@@ -90,15 +94,16 @@ struct Received {
 }
 
 impl Traffic {
-    /// Starts traffic; the receiver listens before the first packet leaves.
+    /// Starts the stream. The receiver is bound before the first packet is sent.
     pub fn start(plan: &Plan) -> Result<Self> {
         let to = SocketAddr::new(plan.to.1, plan.port);
         let receiving = socket_in(&plan.to.0, listen_address(to))?;
         if plan.to.1.is_multicast() {
             join(&receiving, plan.to.1)?;
         }
-        // A socket bound to an address of its own sends multicast straight out of the interface that has the address,
-        // past all routes (and the guard then drops it): leave the choice to the routes.
+        // For multicast, bind to the wildcard address so that the routing table is used. A socket
+        // bound to a specific address sends directly through that address's interface, and the
+        // firewall then drops the packets.
         let from = if plan.to.1.is_multicast() {
             unspecified_like(plan.to.1)
         } else {
@@ -131,24 +136,25 @@ impl Traffic {
         })
     }
 
-    /// Packets sent so far.
+    /// Returns the number of packets sent so far.
     pub fn sent(&self) -> u64 {
         self.progress.sent.load(Ordering::Relaxed)
     }
 
-    /// Packets received so far.
+    /// Returns the number of packets received so far.
     pub fn received(&self) -> u64 {
         self.progress.received.load(Ordering::Relaxed)
     }
 
-    /// Packets sent so far and not received so far: they are lost or on their way.
+    /// Returns the number of packets sent but not yet received, which are either lost or in flight.
     pub fn missing(&self) -> u64 {
-        // In this order: what arrives between the two looks must not seem received and not sent.
+        // Read `received` before `sent`, so that a packet arriving between the two reads is not
+        // counted as received but unsent.
         let received = self.received();
         self.sent().saturating_sub(received)
     }
 
-    /// Stops sending, waits for stragglers and counts.
+    /// Stops sending, waits for in-flight packets and returns the statistics.
     pub fn stop(self) -> Result<Report> {
         self.progress.stop.store(true, Ordering::Release);
         let refused = self.sender.join();
@@ -165,11 +171,13 @@ impl Traffic {
     }
 }
 
-/// A socket of a namespace, made by a thread that enters it and ends.
+/// Binds a UDP socket in network namespace `name`, using a short-lived thread that enters the
+/// namespace.
 fn socket_in(name: &str, address: SocketAddr) -> Result<UdpSocket> {
     let socket = namespace::inside(name, || Ok(UdpSocket::bind(address)))?;
     let socket = socket.with_context(|| format!("bind {address} in {name}"))?;
-    // The plain options are capped by the system; as root the forced ones are not.
+    // Try `SO_RCVBUFFORCE` first. It requires root, but unlike `SO_RCVBUF` it is not capped by the
+    // system limit.
     setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
         .or_else(|_| SockRef::from(&socket).set_recv_buffer_size(BUFFER))
         .context("receive buffer")?;
@@ -198,7 +206,8 @@ fn join(socket: &UdpSocket, group: IpAddr) -> Result<()> {
     .with_context(|| format!("join {group}"))
 }
 
-/// Sends what is due at every tick, so that a late wake-up is made up for, but for what is more than [`MOST_AT_ONCE`].
+/// Sends packets at the configured rate until stopped. After a late wake-up, it catches up by at
+/// most [`MAX_BURST`] packets.
 fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) -> io::Result<u64> {
     let mut packet = vec![0; plan.size.max(CANARY.len() + 8)];
     packet[..CANARY.len()].copy_from_slice(CANARY);
@@ -210,12 +219,13 @@ fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) ->
         let behind = all.saturating_sub(given_up + u128::from(next));
         given_up += behind.saturating_sub(MOST_AT_ONCE);
         for _ in 0..behind.min(MOST_AT_ONCE) {
-            // Counted first, so that no packet is received before it is sent.
+            // Count the packet before sending it, so that the received count never exceeds the sent
+            // count.
             progress.sent.store(next + 1, Ordering::Relaxed);
             packet[CANARY.len()..CANARY.len() + 8].copy_from_slice(&next.to_be_bytes());
             match socket.send_to(&packet, to) {
                 Ok(_) => {}
-                // The member's firewall rules answer like this; such a packet counts as sent and lost.
+                // The member's firewall causes these errors. The packet counts as sent and lost.
                 Err(error) if is_refusal(&error) => refused += 1,
                 Err(error) => return Err(error),
             }
@@ -226,7 +236,7 @@ fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) ->
     Ok(refused)
 }
 
-/// Whether a read has reached its time limit.
+/// Returns whether `error` is a read timeout.
 pub(crate) fn is_late(error: &io::Error) -> bool {
     use io::ErrorKind::{TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut)
@@ -269,7 +279,7 @@ fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<Received> {
             Err(error) if is_late(&error) => {
                 in_vain += u32::from(progress.finished.load(Ordering::Acquire));
             }
-            // An ICMP error of an earlier packet; the next read goes on.
+            // Ignore an ICMP error caused by an earlier packet and keep reading.
             Err(error) if is_refusal(&error) => {}
             Err(error) => return Err(error),
         }
@@ -287,7 +297,7 @@ fn number(packet: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(rest.get(..8)?.try_into().ok()?))
 }
 
-/// Marks a number as seen; `false` when it was already.
+/// Marks a sequence number in the `seen` bitmap. Returns `false` if it was already marked.
 fn mark(seen: &mut Vec<u64>, number: u64) -> bool {
     let Ok(word) = usize::try_from(number / 64) else {
         return false;

@@ -1,11 +1,11 @@
-//! Waits for something that only looking can tell.
+//! Waits for a condition by polling.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Looks again and again, with a pause between, until the answer is something.
-/// Errors: At the deadline, with the last reason.
+/// Calls `poll` every `interval` until it returns a value. Fails after `timeout` with the last
+/// error.
 pub(crate) fn wait_for<T>(
     what: &str,
     limit: Duration,

@@ -1,14 +1,15 @@
-//! What crossed the lab's core, packet by packet, for tests that ask more than the audit answers.
+//! Records each packet that crosses the lab's core network, for tests that need more detail than
+//! the audit report provides.
 
 use std::net::IpAddr;
 
 use testbed::capture::{Classifier, Kind, LiveCapture, Packet, protocol};
 use testbed::state::Lab;
 
-/// Port on which IKE and ESP carry a marker that tells them apart.
+/// The NAT-T port, on which the non-ESP marker distinguishes IKE from ESP.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 
-/// One packet, seen where it entered the core from the node that sent it.
+/// A packet captured as it entered the core network from the sending node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
     pub source: IpAddr,
@@ -16,16 +17,16 @@ pub struct Seen {
     pub protocol: u8,
     /// Source and destination port, for TCP and UDP.
     pub ports: Option<(u16, u16)>,
-    /// Whether it is ESP, in whatever form.
+    /// Whether the packet is ESP, either raw or UDP-encapsulated.
     pub esp: bool,
     /// Exchange type of an IKE message.
     pub exchange: Option<u8>,
-    /// Octets of TCP payload.
+    /// The TCP payload length in bytes.
     pub tcp_octets: usize,
 }
 
 impl Seen {
-    /// Reads a frame; `None` for what is no IP packet.
+    /// Parses a captured frame. Returns `None` if it is not an IP packet.
     fn read(classifier: &Classifier, frame: &[u8]) -> Option<Self> {
         let packet = Packet::parse(frame)?;
         let kind = classifier.classify(&packet);
@@ -49,13 +50,14 @@ impl Seen {
         })
     }
 
-    /// Whether it goes from one address to another.
+    /// Returns whether the packet was sent from `source` to `destination`.
     pub fn is_between(&self, source: IpAddr, destination: IpAddr) -> bool {
         (self.source, self.destination) == (source, destination)
     }
 }
 
-/// The exchange type of an IKE message (RFC 7296 §3.1), behind the marker where there is one.
+/// Returns the exchange type of an IKE message (RFC 7296 §3.1), skipping the non-ESP marker if
+/// present.
 fn exchange(packet: &Packet<'_>) -> Option<u8> {
     let (source, destination) = packet.ports()?;
     let marked = [source, destination].contains(&NAT_TRAVERSAL_PORT);
@@ -63,11 +65,11 @@ fn exchange(packet: &Packet<'_>) -> Option<u8> {
     packet.udp_payload()?.get(at).copied()
 }
 
-/// A capture that keeps every packet.
+/// A running capture that records every packet.
 pub struct Recording(LiveCapture<Vec<Seen>>);
 
 impl Recording {
-    /// Starts it; it listens when this returns.
+    /// Starts recording. The capture is active when this function returns.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
         let classifier = Classifier::new(lab);
         let core = lab.lab_name().core_namespace();
@@ -78,7 +80,7 @@ impl Recording {
         Ok(Self(live))
     }
 
-    /// Ends it: everything that was seen.
+    /// Stops recording and returns the captured packets. Fails if the capture dropped any.
     pub fn finish(self) -> anyhow::Result<Vec<Seen>> {
         let (seen, dropped) = self.0.finish()?;
         anyhow::ensure!(dropped == 0, "the capture missed {dropped} packets");

@@ -1,4 +1,5 @@
-//! Whole worlds from seeds: no rule is broken, everything rare has happened, and planted defects are found.
+//! Seeded simulations of whole groups. Checks that no invariant is violated, that every rare event
+//! is covered, and that injected bugs are detected.
 
 use std::time::Duration;
 
@@ -7,13 +8,14 @@ use e2e::sim::{
     Event, Outage, Plant, Report, Rule, Seen, Violation, run, run_day, run_event, run_outage,
 };
 
-/// Seeds in a run of the tests; `GETVPN_SEEDS` asks for others.
+/// Default number of seeds to simulate. `GETVPN_SEEDS` overrides it.
 const SEEDS: u64 = 1_000;
 
-/// Seeds of one planted defect before it counts as not found.
+/// Number of seeds to try before an injected bug counts as undetected.
 const PLANT_SEEDS: u64 = 20;
 
-/// Runs seeds on all processors, in order of their number as far as anybody can see.
+/// Simulates `seeds` on all CPUs. Returns the event counts, the total simulated time and the sorted
+/// violations, none of which depend on thread scheduling.
 fn sweep(seeds: std::ops::Range<u64>) -> (Seen, Duration, Vec<String>) {
     let next = std::sync::atomic::AtomicU64::new(seeds.start);
     let results = std::thread::scope(|scope| {
@@ -91,7 +93,8 @@ fn in_a_day_of_a_group_that_encrypts_everything_only_what_a_deny_names_is_in_cle
     let day = run_day(0, None).unwrap_or_else(|violation| panic!("{violation}"));
     println!("{:#?}", day.seen);
     assert!(day.simulated >= Duration::from_secs(24 * 3_600));
-    // Every packet was judged when it left; these show that there was something to judge.
+    // The simulation checked every packet as it was sent. These counts show that the checks were
+    // exercised.
     assert!(day.seen.clear > 5_000, "{}", day.seen.clear);
     assert!(day.seen.sealed > 80_000, "{}", day.seen.sealed);
     assert!(day.seen.opened > day.seen.sealed / 10 * 9);
@@ -114,7 +117,7 @@ fn key_servers_without_a_quorum_register_members_make_no_key_and_come_back_withi
             println!("{outage:?}, seed {seed}: {survived:?}");
             assert!(survived.registered > 0, "{outage:?}, seed {seed}");
             assert!(survived.healed_after <= Duration::from_secs(30));
-            // Whoever has a quorum goes on, and nobody else does.
+            // Rekeys continue only if some of the key servers still have a quorum.
             let goes_on = outage == Outage::TwoOfFive;
             assert_eq!(survived.rekeys >= 3, goes_on, "{survived:?}");
             assert_eq!(survived.rekeys == 0, !goes_on, "{survived:?}");
@@ -138,7 +141,8 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn every_planted_defect_is_found_by_its_rule() {
     for &plant in <Plant as clap::ValueEnum>::value_variants() {
-        // Whoever has a defect may fall behind before it does worse; another seed shows that then.
+        // An injected bug may break convergence or lose packets before it violates its expected
+        // invariant. Try another seed in that case.
         let tells = |broken: &Violation| {
             !matches!(broken.rule, Rule::Converges | Rule::NothingLost)
                 || plant.found_by().contains(&broken.rule)
@@ -156,7 +160,8 @@ fn every_planted_defect_is_found_by_its_rule() {
 
 #[test]
 fn after_all_key_servers_stood_still_whoever_registers_talks_with_everybody_at_once() {
-    // In an hour members go over to the next key; without a clock that is set right, key servers find their way back later.
+    // The one-hour suspension spans a key rollover. It is tested only with a corrected clock,
+    // because key servers otherwise take longer to recover.
     for (seconds, corrected) in [(15, true), (15, false), (3_600, true)] {
         for seed in 0..5 {
             let time = Duration::from_secs(seconds);

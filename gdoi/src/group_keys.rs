@@ -1,20 +1,21 @@
-//! Whether policy and keys belong together.
+//! Validation of downloaded keys against the group policy.
 
 use std::collections::BTreeSet;
 
 use crate::crypto::BLOCK;
 use crate::wire::{Direction, GroupPolicy, KeyDownload, TekPolicy};
 
-/// How much has to be there.
+/// Kind of key download, which determines the keys that must be present.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// Everything, in a registration.
+    /// A registration, which must carry all keys.
     Whole,
-    /// What changes, in a PUSH: what stays may be left out.
+    /// A PUSH, which may omit unchanged keys.
     Changes,
 }
 
-/// Checks that each key has its policy and the length that this asks for. The error names the rule that is broken.
+/// Checks that every key has a matching policy and the length that the policy requires. The error
+/// describes the violated rule.
 pub(crate) fn check(
     policy: &GroupPolicy,
     keys: &KeyDownload,

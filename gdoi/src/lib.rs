@@ -1,16 +1,21 @@
-//! GDOI (RFC 6407) protocol library: no I/O, no clock, no entropy of its own.
+//! Sans-I/O GDOI (RFC 6407) protocol library. It performs no I/O, reads no clock and has no entropy
+//! source.
 //!
-//! Routers get their group keys by it: phase 1 of IKEv1 with a pre-shared key or certificates, then GROUPKEY-PULL, by which a member registers,
-//! then GROUPKEY-PUSH, which brings new keys. Both ends are here, built like those of `gikev2`: datagrams become events and
-//! events become datagrams, and whoever owns the sockets, the clock and the random source passes time and random octets in.
+//! Routers use GDOI to obtain their group keys. IKEv1 phase 1 authenticates the peers with a
+//! pre-shared key or certificates, GROUPKEY-PULL registers the member, and GROUPKEY-PUSH delivers
+//! rekeys. This crate implements both sides with the same design as `gikev2`: state machines turn
+//! datagrams into events and events into datagrams. The caller owns the sockets and passes in the
+//! current time and random bytes.
 //!
-//! * [`wire`] parses and writes payloads (RFC 2408 §3, RFC 6407 §5),
-//! * [`crypto`] holds the algorithms and nothing of the protocol,
-//! * [`phase1`] is what both ends of main mode share (RFC 2409),
-//! * [`initiator`] is the group member's end of a registration, [`responder`] the key server's,
-//! * [`push`] builds and reads rekeys and their acknowledgements (RFC 6407 §4, RFC 8263).
+//! * [`wire`] parses and serializes payloads (RFC 2408 §3, RFC 6407 §5).
+//! * [`crypto`] contains the cryptographic primitives.
+//! * [`phase1`] contains the main mode code shared by both sides (RFC 2409).
+//! * [`initiator`] is the group member side of a registration, and [`responder`] is the key server
+//!   side.
+//! * [`push`] builds and parses rekeys and their acknowledgements (RFC 6407 §4, RFC 8263).
 //!
-//! Nothing is acted on before a hash or a signature proves it, and every message that fails is met by silence.
+//! A message is acted on only after its hash or signature has been verified. Invalid messages are
+//! dropped without a response.
 
 #![warn(missing_docs)]
 

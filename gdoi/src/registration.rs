@@ -1,4 +1,4 @@
-//! What a key server gives a member that registers.
+//! Result of a successful registration.
 
 use std::net::IpAddr;
 
@@ -7,21 +7,21 @@ use gikev2::wire::Identification;
 use crate::phase1::Proposal;
 use crate::wire::{GroupPolicy, KeyDownload};
 
-/// Everything a registration gave us.
+/// Policy, keys and session details that a member obtains by registering.
 #[derive(Debug)]
 pub struct Registration {
-    /// The group that was asked for.
+    /// ID of the requested group.
     pub group: Identification,
-    /// Its policy.
+    /// Policy of the group.
     pub policy: GroupPolicy,
-    /// Keys for every SA in `policy`, as long as it asks for, and our Sender-IDs.
+    /// Keys for every SA in `policy`, with validated lengths, and this member's Sender-IDs.
     pub keys: KeyDownload,
-    /// Number of the last PUSH, 0 before the first; `None` in a group that is not rekeyed.
+    /// Sequence number of the last PUSH, or 0 if none was sent yet. `None` if the group has no KEK.
     pub sequence: Option<u32>,
-    /// The key server's proven identity.
+    /// Authenticated identity of the key server.
     pub peer: Identification,
-    /// The algorithms of phase 1, which protected the registration.
+    /// Algorithms of the phase 1 SA that protected the registration.
     pub proposal: Proposal,
-    /// Our address, which acknowledgements name.
+    /// Local IP address, used as the identity in acknowledgements.
     pub address: IpAddr,
 }

@@ -1,18 +1,19 @@
-//! G-IKEv2 (RFC 9838) protocol library: no I/O, no clock, no entropy of its own.
+//! Sans-I/O G-IKEv2 (RFC 9838) protocol library, with no clock or entropy source of its own.
 //!
-//! The library turns datagrams into events and events into datagrams. Whoever owns the sockets,
-//! the clock and the random source passes time and random octets in as arguments, so a whole
-//! dialogue can be replayed exactly.
+//! The library turns datagrams into events and events into datagrams. The caller owns the sockets
+//! and passes the time and random bytes in as arguments, so a whole session can be replayed
+//! exactly.
 //!
-//! * [`wire`] parses and writes payloads (RFC 7296 §3, RFC 9838 §4),
-//! * [`crypto`] holds the algorithms and nothing of the protocol,
+//! * [`wire`] parses and encodes payloads (RFC 7296 §3, RFC 9838 §4),
+//! * [`crypto`] contains the protocol-independent algorithms,
 //! * [`keys`] derives and unwraps every key (RFC 7296 §2.14, RFC 9838 §3),
-//! * [`exchange`] is what both ends share: Message IDs, retransmission, reassembly, cookies,
-//! * [`initiator`] is the group member's end, [`responder`] the key server's,
-//! * [`rekey`] builds and reads GSA_REKEY messages (RFC 9838 §2.4.1).
+//! * [`exchange`] contains logic shared by both sides: Message IDs, retransmission, reassembly,
+//!   cookies,
+//! * [`initiator`] implements the group member and [`responder`] the key server,
+//! * [`rekey`] builds and parses GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! ECDSA nonces and RSA-PSS salts are the one exception to "no entropy of its own": the
-//! cryptographic library draws them itself, because a signature scheme must never depend on the
+//! ECDSA nonces and RSA-PSS salts are the only random values that the caller does not supply. The
+//! cryptographic library generates them, because a signature scheme must never depend on the
 //! quality of a caller's random source.
 
 #![warn(missing_docs)]
@@ -29,12 +30,15 @@ use std::net::SocketAddr;
 
 pub use crypto::secret::Secret;
 
-/// Gives an enum a fixed word for each of its variants, and the list of all of them: a metric with such a label is published with
-/// zeros from the start, so that nobody misses the first event.
+/// Generates a method that maps each enum variant to a metric label value, and a `LABELS` list of
+/// all values.
+///
+/// The list lets a counter be exported as zero from startup, so that monitoring does not miss its
+/// first increment.
 #[macro_export]
 macro_rules! labels {
     ($(#[$about:meta])* $name:ident { $($variant:pat => $label:literal,)* }) => {
-        /// Every word there is, in the order of the variants.
+        /// All label values, in variant order.
         pub const LABELS: &'static [&'static str] = &[$($label),*];
 
         $(#[$about])*
@@ -44,9 +48,9 @@ macro_rules! labels {
     };
 }
 
-/// A source of cryptographically secure random octets, lent by the caller.
+/// A caller-supplied source of cryptographically secure random bytes.
 ///
-/// Production passes the operating system's; a simulation passes a seeded generator.
+/// Production code uses the operating system's RNG. Simulations use a seeded generator.
 pub trait Entropy {
     /// Fills `out` completely.
     fn fill(&mut self, out: &mut [u8]);
@@ -61,11 +65,11 @@ impl<F: FnMut(&mut [u8])> Entropy for F {
 /// One datagram to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
-    /// Our address and port.
+    /// The local address and port.
     pub local: SocketAddr,
     /// The peer's address and port.
     pub remote: SocketAddr,
-    /// The UDP payload. Between ports 4500 it already begins with the four zero octets of the
-    /// non-ESP marker (RFC 7296 §2.23, RFC 3948 §2.2).
+    /// The UDP payload. On port 4500 it already includes the four-byte non-ESP marker
+    /// (RFC 7296 §2.23, RFC 3948 §2.2).
     pub payload: Vec<u8>,
 }

@@ -1,4 +1,5 @@
-//! Takes away everything that a member leaves in the kernel. Protected traffic is unencrypted afterwards.
+//! Removes all kernel state that a member leaves behind. Protected traffic is unencrypted
+//! afterwards.
 
 use crate::config::NetworkConfig;
 use crate::datapath::remove_diversion;
@@ -7,13 +8,14 @@ use crate::network::Network;
 use crate::runner::RunError;
 use crate::{network_policies, tables};
 
-/// Removes routes, device and firewall rules of the member `name`, which does not run. Needs a tokio runtime.
+/// Removes the routes, TUN device and firewall rules of the stopped member `name`. Requires a tokio
+/// runtime.
 pub(crate) async fn remove(
     name: &str,
     routing: &NetworkConfig,
     device: &str,
 ) -> Result<(), RunError> {
-    // An interface that has gone must not keep the rest from being removed.
+    // Pass no interfaces, so that a deleted interface cannot make the cleanup fail.
     let mut network = Network::open(routing, &[], device).await?;
     network.remove().await?;
     network.remove_device().await?;

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line interface.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::reach::Means;
     args_conflicts_with_subcommands = true
 )]
 pub struct Cli {
-    /// What to do; `run` when left out
+    /// Subcommand; defaults to `run`
     #[command(subcommand)]
     pub command: Option<Command>,
     /// Configuration for `run`
@@ -30,30 +30,31 @@ pub struct Cli {
     pub log: LogArguments,
 }
 
-/// What to do.
+/// Subcommands of `gm-sidecar`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Protect the interfaces, register and encrypt until stopped
     Run(RunArguments),
-    /// Check the configuration, the files it names, and this host's interfaces; change nothing
+    /// Validate the configuration, the files it references and this host's interfaces, without
+    /// changing anything
     Check(CheckArguments),
-    /// Remove what a member left in the kernel: firewall rules, routes, device
+    /// Remove the firewall rules, routes and TUN device that a member left behind
     Cleanup(ConfigArgument),
     /// Show the state of a running member
     Status(StatusArguments),
     /// Make a running member register again with all its groups
     Reregister(ReregisterArguments),
-    /// Run as the sidecar of a pod: everything comes from the environment and from the operator
+    /// Run as a pod sidecar, configured by environment variables and the operator
     Pod,
-    /// Answer a kubelet probe for the member of this pod
+    /// Run a kubelet probe against this pod's member
     Probe(ProbeArguments),
-    /// Run as the agent of a Kubernetes node: the members of pods with `placement: Node`
+    /// Run as the Kubernetes node agent, which hosts the members of pods with `placement: Node`
     NodeAgent(NodeAgentArguments),
     /// Wait until the node agent's member for this pod is ready; runs as an init container
     Wait,
-    /// In an agent's container: run another command as the sidecar of a pod of its node would
+    /// From a node agent's container, run a subcommand as if in the sidecar of a pod on that node
     Inside(InsideArguments),
-    /// Test whether a host answers, through the data path like any other program
+    /// Test whether a host is reachable, using the same data path as application traffic
     Reach(ReachArguments),
 }
 
@@ -62,8 +63,8 @@ pub enum Command {
 pub struct ReachArguments {
     /// Address of the host
     pub address: IpAddr,
-    /// Protocol of the test. With TCP a refused connection counts as an answer; with UDP the host must run the same test at
-    /// the same time
+    /// Protocol to test. With TCP a refused connection counts as a response; with UDP the host must
+    /// run the same test at the same time
     #[arg(long, value_enum, default_value_t = Means::Tcp)]
     pub protocol: Means,
     /// Port of the host
@@ -72,10 +73,11 @@ pub struct ReachArguments {
     /// Source port; 0 for any
     #[arg(long, default_value_t = 0)]
     pub source_port: u16,
-    /// Count only answers that arrive on this device; what arrives on the TUN device was encrypted
+    /// Count only responses that arrive on this device; packets that arrive on the TUN device were
+    /// encrypted
     #[arg(long, value_name = "DEVICE")]
     pub through: Option<String>,
-    /// Also count packets of the test that pass other devices unencrypted, and print the result as JSON
+    /// Also count test packets that cross other devices unencrypted, and print the result as JSON
     #[arg(long, requires = "through")]
     pub watch: bool,
     /// Seconds to wait
@@ -86,13 +88,13 @@ pub struct ReachArguments {
 /// Arguments of `node-agent`.
 #[derive(Args, Clone, Debug)]
 pub struct NodeAgentArguments {
-    /// Directory of the node with the configurations of its network plugins (CNI)
+    /// CNI configuration directory of the node
     #[arg(long, value_name = "DIRECTORY", default_value = "/etc/cni/net.d")]
     pub network_configurations: PathBuf,
-    /// Directory of the node with the programs of its network plugins
+    /// CNI plugin binary directory of the node
     #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
     pub network_plugins: PathBuf,
-    /// Ask the running agent whether pods can start, and end
+    /// Check with the running agent whether pods can start, then exit
     #[arg(long)]
     pub check: bool,
 }
@@ -110,7 +112,7 @@ pub struct InsideArguments {
 /// Arguments of `probe`.
 #[derive(Args, Clone, Debug)]
 pub struct ProbeArguments {
-    /// What is probed
+    /// Kind of probe
     #[arg(value_enum)]
     pub probe: Probe,
     /// Control socket of the member
@@ -118,7 +120,7 @@ pub struct ProbeArguments {
     pub socket: PathBuf,
 }
 
-/// Where the member of a pod listens.
+/// Returns the control socket path of a pod's member.
 fn default_socket() -> PathBuf {
     PathBuf::from(place::STATE_DIRECTORY).join(place::CONTROL_SOCKET_FILE)
 }
@@ -134,7 +136,7 @@ pub struct RunArguments {
     pub remove_guard: bool,
 }
 
-/// Which configuration file.
+/// Argument that selects the configuration file.
 #[derive(Args, Clone, Debug)]
 pub struct ConfigArgument {
     /// Configuration file
@@ -153,11 +155,11 @@ pub struct CheckArguments {
     pub files_only: bool,
 }
 
-/// Which running member.
+/// Arguments that select a running member.
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
 pub struct Which {
-    /// Configuration file that names the control socket
+    /// Configuration file that specifies the control socket
     #[arg(
         long,
         env = "GETVPN_CONFIG",
@@ -174,10 +176,11 @@ pub struct Which {
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
 pub struct ReregisterArguments {
-    /// Which member
+    /// Member to re-register
     #[command(flatten)]
     pub which: Which,
-    /// Forget keys and policy first: until a key server admits it, the member behaves as before its first registration
+    /// Discard keys and policy first; until a key server admits it, the member behaves as it did
+    /// before its first registration
     #[arg(long)]
     pub fresh: bool,
 }
@@ -186,7 +189,7 @@ pub struct ReregisterArguments {
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
 pub struct StatusArguments {
-    /// Which member
+    /// Member to query
     #[command(flatten)]
     pub which: Which,
     /// Output format
@@ -194,10 +197,10 @@ pub struct StatusArguments {
     pub output: Output,
 }
 
-/// Form of output.
+/// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Table,
     /// The whole state as JSON.

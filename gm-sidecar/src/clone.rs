@@ -1,9 +1,9 @@
-//! Signs that this machine goes on from a copy of itself: a virtual machine that was returned to a snapshot with its memory,
-//! or one of two that were made of it. What was sent since the snapshot was sent with the keys and counters that are in
-//! memory now.
+//! Detects that this VM was cloned or restored from a memory snapshot. The keys and counters in
+//! memory may then already have been used to send packets.
 //!
-//! Some kernels tell at once, by an event of the device that counts a machine's generations. With others only the wall clock
-//! shows it, when it is set right; a machine that stood still for another reason looks the same.
+//! Some kernels report this immediately, with a uevent from the VM generation ID (vmgenid) device.
+//! On other kernels the only evidence is a jump when the wall clock is corrected, which is
+//! indistinguishable from an ordinary suspension.
 
 use std::time::Duration;
 
@@ -13,22 +13,22 @@ use runtime::standstill::Clocks;
 use runtime::vm_generation::VmGeneration;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Between two looks at the clocks.
+/// Interval between checks for a clock jump.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How far clocks may come apart between two looks before it counts.
+/// Minimum divergence of the clocks between two checks that counts as a suspension.
 const APART: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sign {
-    /// The machine is a copy.
+    /// The VM was cloned or restored from a snapshot.
     Copied,
-    /// It stood still for so long, and may be one.
+    /// The machine was suspended for this duration and may be a clone.
     StoodStill(Duration),
 }
 
 impl Sign {
-    /// Has the member do what the sign asks for.
+    /// Logs the event and passes it to `member`.
     pub fn tell(self, member: &mut GroupMember) {
         match self {
             Self::Copied => {
@@ -55,7 +55,7 @@ pub struct Signs {
 }
 
 impl Signs {
-    /// Waits from now on. Needs a tokio runtime.
+    /// Starts watching the VM generation ID and the clocks. Requires a tokio runtime.
     pub fn open() -> Self {
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -66,7 +66,7 @@ impl Signs {
         }
     }
 
-    /// The next one. Nothing is lost when the future is dropped.
+    /// Waits for the next clone or suspension event. Cancel-safe.
     pub async fn next(&mut self) -> Sign {
         loop {
             tokio::select! {
@@ -92,14 +92,16 @@ mod tests {
     use super::*;
     use crate::own_network::in_own_network;
 
-    /// Has the kernel send an event to everybody in this network namespace, as it lets whoever administers it.
+    /// Broadcasts a uevent in this network namespace. The kernel allows the namespace's
+    /// administrator to do so.
     fn send(lines: &[&str]) {
         let text: Vec<u8> = lines
             .iter()
             .flat_map(|line| [line.as_bytes(), &[0]].concat())
             .collect();
         let length = u32::try_from(16 + text.len()).expect("a short event");
-        // A netlink header: length, a type that is none of the protocol's own, a request, sequence 1, port 0.
+        // Netlink header: length, a type outside the reserved control range, `NLM_F_REQUEST`,
+        // sequence 1, port 0.
         let mut message = length.to_ne_bytes().to_vec();
         message.extend(16_u16.to_ne_bytes());
         message.extend(1_u16.to_ne_bytes());

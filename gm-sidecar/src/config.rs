@@ -1,5 +1,5 @@
-//! The configuration file: read once, checked completely, turned into types nobody has to check
-//! again. Every complaint names the file, the field or line, and what to write instead.
+//! Loads the configuration file and validates it once, so that later code needs no checks. Every
+//! error includes the file, the field or line, and the fix.
 
 mod flow;
 mod remains;
@@ -24,11 +24,11 @@ pub use remains::Remains;
 
 use crate::datapath::MulticastCopies;
 
-/// Everything a member is told by its administrator, checked.
+/// Validated member configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     said: MemberConfig,
-    /// Folder that relative file names start from.
+    /// Base directory for relative paths.
     pub base: PathBuf,
 }
 
@@ -46,12 +46,12 @@ impl DerefMut for Config {
     }
 }
 
-/// Why a configuration cannot be used, or a file that it names.
+/// Error in a configuration file or in a file that it references.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {problem}", path.display())]
 pub struct ConfigError {
     path: PathBuf,
-    /// What is wrong, in which line or field, and what to write instead.
+    /// Description of the error, with its line or field and the fix.
     problem: String,
 }
 
@@ -64,14 +64,14 @@ impl ConfigError {
     }
 }
 
-/// The text of a configuration, or of a file that it names.
+/// Reads a configuration file, or a file that it references, as text.
 pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
     let unreadable = |cause| ConfigError::new(path, format!("cannot be read: {cause}"));
     runtime::text::read(path).map_err(unreadable)
 }
 
-/// What may protect a registration with this group.
-/// Errors: The first proposal that is unknown, with those that are not.
+/// Returns the IKE proposals for registering with `group`. Errors: Fails on the first unknown
+/// proposal. The message describes the supported proposals.
 pub(crate) fn proposals(group: &GroupConfig) -> Result<Vec<IkeProposal>, String> {
     let Some(texts) = &group.proposals else {
         return Ok(IkeProposal::DEFAULT.to_vec());
@@ -100,7 +100,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Parses and checks `text`; `path` is only named in errors.
+    /// Parses and validates `text`. `path` is used only in error messages.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         let said = runtime::yaml::parse(text).map_err(|error| ConfigError::new(path, error))?;
         check(&said).map_err(|Complaint { field, problem }| {
@@ -117,17 +117,17 @@ impl Config {
         named.unwrap_or_else(|| PathBuf::from(format!("/run/getvpn/{}.sock", self.name)))
     }
 
-    /// `file` as written, or below the configuration's folder when relative.
+    /// Resolves `file` against the configuration's directory if the path is relative.
     pub fn resolve(&self, file: &Path) -> PathBuf {
         self.base.join(file)
     }
 
     pub fn queues(&self) -> Queues {
-        // The number was checked.
+        // `packet_queues` was validated on load, so the fallback is never used.
         Queues::new(self.packet_queues).unwrap_or(Queues::ONE)
     }
 
-    /// Key servers of all groups.
+    /// Returns the key server addresses of all groups.
     pub fn key_servers(&self) -> Vec<SocketAddr> {
         let groups = self.groups.iter();
         groups
@@ -135,12 +135,12 @@ impl Config {
             .collect()
     }
 
-    /// What is said about a group.
+    /// Returns the configuration of the group `group_id`.
     pub fn group(&self, group_id: u32) -> Option<&GroupConfig> {
         self.groups.iter().find(|group| group.group_id == group_id)
     }
 
-    /// Where copies of multicast go.
+    /// Returns each group's receivers for unicast copies of multicast packets.
     pub fn multicast_copies(&self) -> MulticastCopies {
         let copies = self.groups.iter().filter_map(|group| {
             let receivers = group.multicast_receivers.clone()?;
@@ -149,8 +149,8 @@ impl Config {
         MulticastCopies(copies.collect())
     }
 
-    /// Unencrypted flows before registration: with `localBypass: Include` the bypass flows of every group, and then
-    /// `allowClear`.
+    /// Returns the flows allowed in plaintext before registration: every group's bypass flows (with
+    /// `localBypass: Include`), followed by `allowClear`.
     pub fn clear_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),

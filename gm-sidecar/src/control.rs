@@ -1,8 +1,8 @@
-//! The control socket: HTTP/1.1 with JSON over a unix socket, for the administrator of this host.
+//! The control socket: an HTTP/1.1 JSON API on a Unix socket, for the host's administrator.
 //!
-//! `GET /v1/status`, `POST /v1/reregister` (optional body `{"groupID": 7, "fresh": true}`),
-//! `POST /v1/shutdown`, and `/livez`, `/readyz`, `/metrics` as on the metrics endpoint. Whoever may
-//! open the socket file may do all of this; it never shows a key.
+//! Routes: `GET /v1/status`, `POST /v1/reregister` (optional body `{"groupID": 7, "fresh": true}`),
+//! `POST /v1/shutdown`, and the metrics endpoint's `/livez`, `/readyz` and `/metrics`. The socket
+//! file's permissions are the only access control. No response contains key material.
 
 pub mod access_list;
 pub mod client;
@@ -31,21 +31,22 @@ use tokio::sync::{mpsc, oneshot};
 
 use report::Report;
 
-/// Something an administrator asks of the running member.
+/// Request from the control socket to the member's event loop.
 #[derive(Debug)]
 pub enum Command {
     Status(oneshot::Sender<Report>),
     Reregister {
-        /// With this group only.
+        /// Group to re-register with, or `None` for all groups.
         group_id: Option<u32>,
-        /// Forget keys and policy first; fails closed until registered.
+        /// Whether to discard keys and policy first. The member then fails closed until it has
+        /// registered.
         fresh: bool,
-        /// Number of groups that will register.
+        /// Reply channel for the number of groups that will re-register.
         answer: oneshot::Sender<usize>,
     },
 }
 
-/// Body of a request to register again.
+/// Body of `POST /v1/reregister`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct Reregister {
@@ -54,8 +55,8 @@ struct Reregister {
     fresh: bool,
 }
 
-/// Makes the socket file, readable for its owner only. A file left by a dead process is replaced.
-/// Errors: The operating system's answer, with the path. A living process on the socket is an error.
+/// Binds the control socket with mode 0600, replacing a stale socket file. Errors: Returns the OS
+/// error with the path added. Also fails if another process is listening on the socket.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     let explain = |error: io::Error| {
         io::Error::new(

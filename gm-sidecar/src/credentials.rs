@@ -1,4 +1,4 @@
-//! From the configuration's files to what a membership needs: keys, certificates, identities.
+//! Loads the keys, certificates and identities that the configuration references.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -20,11 +20,11 @@ use crate::config::{
     KeyProtocol, proposals, selectors,
 };
 
-/// Fewest octets of a pre-shared key.
+/// Minimum length of a pre-shared key, in bytes.
 const SHORTEST_KEY: usize = 16;
 
-/// The settings of every group of `config`, with its files read.
-/// Errors: [`ConfigError`] for the first file that cannot be used.
+/// Loads the settings and credential files of every group in `config`. Errors: Returns a
+/// [`ConfigError`] for the first unusable file.
 pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError> {
     config
         .groups
@@ -33,8 +33,9 @@ pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError
         .collect()
 }
 
-/// Why key servers that trust the same authorities as we do would refuse our certificates at `unix_time` (seconds), by number
-/// of the group. Others may trust more.
+/// Validates the member's certificates against its own trust anchors at `unix_time` (seconds) and
+/// returns the errors by group ID. A key server that trusts more CAs may still accept the
+/// certificates.
 pub fn doubts(groups: &[GroupSettings], unix_time: u64) -> Vec<(u32, CertificateError)> {
     let doubt = |group: &GroupSettings| match &group.credentials {
         Credentials::Certificate(own) => {
@@ -73,7 +74,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Confi
         }
         (Some(file), None) => pre_shared_key(&config.resolve(file))?,
         (None, None) => {
-            // The configuration was checked for this.
+            // Unreachable: configuration validation requires credentials.
             let problem = "names no credentials";
             return Err(ConfigError::new(&config.base, problem));
         }
@@ -148,7 +149,7 @@ fn pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
     Ok(Credentials::PreSharedKey(Secret::from_slice(&octets)))
 }
 
-/// With the private key in DER.
+/// Loads the certificate credentials. Also returns the DER-encoded private key.
 fn certificate(
     config: &Config,
     files: &CertificateFiles,
@@ -251,7 +252,7 @@ groups:
   keyServerIdentities: [{ type: FQDN, value: ks.example }]
   authentication: { certificate: { chainFile: chain.pem, keyFile: own.key, trustFile: trust.pem } }
 ";
-        // As PowerShell saves it.
+        // Write UTF-16 with a BOM, as PowerShell does.
         let wide = text.encode_utf16().flat_map(u16::to_le_bytes);
         let marked: Vec<u8> = [0xff, 0xfe].into_iter().chain(wide).collect();
         std::fs::write(home.join("gm.yaml"), marked).expect("written");
@@ -267,7 +268,7 @@ groups:
         let doubts = |certificate: &str, trust: &str| {
             write("chain.pem", certificate);
             write("trust.pem", trust);
-            // 2027-01-15.
+            // The timestamp is 2027-01-15.
             group_settings(&config).map(|groups| doubts(&groups, 1_800_000_000))
         };
         let good = issue("edge.example", 2030);

@@ -1,10 +1,10 @@
-//! Firewall rules in the kernel (nftables): what keeps protected traffic from ever leaving or entering unencrypted, whether
-//! or not this process lives.
+//! The nftables firewall, which stops protected traffic from leaving or entering unencrypted even
+//! when this process is not running.
 //!
-//! The rules are installed before any other action of the process and every change replaces the
-//! whole table in one transaction, so there is no moment without them. They stay when the process
-//! ends, however it ends; `gm-sidecar cleanup` removes them. Our own packets are told apart by
-//! their socket mark, never by a port.
+//! The process installs the rules before it does anything else. Every update replaces the whole
+//! table in one transaction, so there is no gap. The rules remain after the process exits or
+//! crashes, until `gm-sidecar cleanup` removes them. The member's own packets are identified by
+//! their socket mark, never by port.
 
 mod clear;
 mod counters;
@@ -39,39 +39,44 @@ pub(crate) use matches::{ROSTER_MARK, selector_match, transport_match, words};
 pub(crate) use ruleset::LINK_CONTROL;
 pub(crate) use translated::mark as translated_mark;
 
-/// Beginning of the names of counters of packets that may be clear.
+/// Name prefix of the counters for packets that the access list allows in plaintext.
 const BYPASS: &str = "bypass_";
-/// Beginning of the names of counters of packets that are clear because a policy is not known and nothing is held back for it.
+/// Name prefix of the counters for packets that pass in plaintext because the member has no policy
+/// yet and does not fail closed.
 const EXPOSED: &str = "exposed_";
 
-/// Beginning of the names of what notices packets whose destination a permit covers and whose source none does.
+/// Name prefix of the nftables sets and counters for packets that match a permit rule's destination
+/// but no permit rule's source.
 const UNMATCHED: &str = "unmatched_";
 
-/// What the rules need to know besides the policy.
+/// A member's firewall settings, which together with the policy determine its nftables rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
-    /// Name of the member in the kernel; the table is `inet getvpn_<member>`.
+    /// Member name, used in the table name `inet getvpn_<member>`.
     pub member: String,
-    /// Protected interfaces; none for all but the loopback and our device.
+    /// Protected interfaces. An empty list means all interfaces except loopback and the TUN device.
     pub interfaces: Vec<String>,
     /// Name of our TUN device.
     pub device: String,
-    /// Mark of our own sockets.
+    /// `SO_MARK` value of the member's own sockets.
     pub mark: u32,
-    /// Our ports of registration, where unicast rekeys arrive; none while the kernel has not chosen one.
+    /// Local IKE ports, used for registration and unicast rekeys. Empty until an ephemeral port has
+    /// been assigned.
     pub ike_ports: Vec<u16>,
     /// Multicast addresses on which rekeys arrive.
     pub rekey_groups: Vec<SocketAddr>,
-    /// Where certificates and configuration come from; its answers are let in.
+    /// Address of the operator, which supplies certificates and configuration. The firewall accepts
+    /// its responses.
     pub operator: Option<SocketAddr>,
-    /// Where others may set our mark, too, by NET_RAW: the ports of the key servers. The mark then frees only ESP and what
-    /// goes to these ports and to the operator.
+    /// Key server ports, set if other processes could forge our mark with `NET_RAW`. The mark then
+    /// exempts only ESP and packets to these ports or to the operator.
     pub confined: Option<BTreeSet<u16>>,
-    /// Whether other programs have NAT rules. Packets are then checked on both sides of NAT.
+    /// Whether the host has third-party NAT rules. Packets are then checked both before and after
+    /// NAT.
     pub host_translates: bool,
 }
 
-/// Why the rules could not be changed or read.
+/// Error reading or changing the firewall rules.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     #[error("firewall rules: the program `nft` was not found; install the nftables package")]
@@ -83,30 +88,30 @@ pub enum GuardError {
          the capability CAP_NET_ADMIN"
     )]
     Forbidden,
-    /// The kernel or `nft` refused the rules.
+    /// The kernel or `nft` rejected the rules.
     #[error("firewall rules: `nft` refused: {0}")]
     Refused(String),
 }
 
 impl Guard {
-    /// Puts the rules for `plan` in force, replacing those of an earlier plan or process in one
-    /// transaction.
-    /// Errors: [`GuardError`]; the earlier rules are then still in force.
+    /// Atomically installs the rules for `plan`, replacing those of a previous plan or process.
+    /// Errors: On a [`FirewallError`], the previous rules stay active.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
         commit(&self.ruleset(plan))
     }
 
-    /// How many verdicts the rules for `plan` give: what a listing that was never seen before must show, too.
+    /// Returns the number of verdict statements in the rules for `plan`. Used to verify a kernel
+    /// listing when there is no earlier listing to compare with.
     pub fn verdicts(&self, plan: &TrafficPlan) -> usize {
         verdicts(&self.ruleset(plan))
     }
 
-    /// Asks the kernel whether it would accept the rules for `plan`, changing nothing.
+    /// Checks that the kernel would accept the rules for `plan`, without installing them.
     pub fn check(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
         nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
     }
 
-    /// What is in force in the kernel; `None` when the table is gone.
+    /// Reads the installed rules from the kernel. Returns `None` if the table does not exist.
     pub fn inspect(&self) -> Result<Option<Inspection>, GuardError> {
         match list(&["table", "inet", &table(&self.member)]) {
             Ok(listing) => Ok(Some(Inspection::parse(&listing))),
@@ -115,13 +120,14 @@ impl Guard {
         }
     }
 
-    /// Packets counted by each counter since the rules were last replaced; none when the table is gone. It costs next to
-    /// nothing.
+    /// Returns each counter's packet count since the rules were last replaced, or an empty map if
+    /// the table does not exist. This is a cheap netlink query.
     pub fn counters(&self) -> std::io::Result<BTreeMap<String, u64>> {
         counters::read(&table(&self.member))
     }
 
-    /// Whether the kernel holds rules of this member that drop something, whoever made them.
+    /// Returns whether this member's table exists and has a drop rule, regardless of which process
+    /// installed it.
     pub fn is_in_force(&self) -> Result<bool, GuardError> {
         let inspection = self.inspect()?;
         Ok(inspection
@@ -136,23 +142,24 @@ impl Guard {
     }
 }
 
-/// The rules in force, as the kernel lists them.
+/// Parsed `nft list` output for the member's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// The listing without the counters' values: two equal ones are the same rules.
+    /// The listing without counter values, so that equal strings mean equal rules.
     pub rules: String,
-    /// Verdicts that the rules give, as [`Guard::verdicts`] counts them.
+    /// Number of verdict statements, comparable with [`Firewall::verdict_count`].
     pub verdicts: usize,
-    /// Packets counted by each counter since the rules were last replaced; [`is_drop`] tells which were dropped.
+    /// Packet count per counter since the rules were last replaced. [`is_drop`] identifies the drop
+    /// counters.
     pub counters: BTreeMap<String, u64>,
-    /// Source and destination of some packets that [`is_unmatched`] counts.
+    /// Sample source and destination addresses of unmatched packets. See [`is_unmatched`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
-    /// Who lately sent unencrypted what a group protects.
+    /// Hosts that recently sent protected traffic in plaintext.
     pub clear: Vec<ClearSource>,
 }
 
 impl Inspection {
-    /// Reads what `nft` lists.
+    /// Parses the output of `nft list table`.
     pub(crate) fn parse(listing: &str) -> Self {
         let mut inspection = Self::default();
         let mut counter = None;
@@ -183,7 +190,7 @@ impl Inspection {
                     if let ["set", name, "{"] = words {
                         clear_of = clear::group_of(name);
                     }
-                    // Behind the size of a set, `nft` 1.1.4 and later write how many elements it has.
+                    // Strip the element count that `nft` 1.1.4 and later print after a set's size.
                     let line = match words {
                         ["size", ..] => line.split('#').next().unwrap_or(line).trim_end(),
                         _ => line,
@@ -198,7 +205,7 @@ impl Inspection {
     }
 }
 
-/// The pairs of addresses in a line of a set's elements.
+/// Parses the address pairs in one line of a set's elements.
 fn pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
     line.split(['=', '{', '}', ',']).filter_map(|element| {
         let (source, destination) = element.split_once(" . ")?;
@@ -209,8 +216,8 @@ fn pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
     })
 }
 
-/// Verdicts in rules as we write them and as the kernel lists them; each of our rules has one, but for those that only
-/// take note of a packet.
+/// Counts the verdict statements in a generated ruleset or a kernel listing. Each of our rules has
+/// one verdict, except rules that only count or record packets.
 fn verdicts(rules: &str) -> usize {
     rules
         .split_whitespace()
@@ -218,28 +225,31 @@ fn verdicts(rules: &str) -> usize {
         .count()
 }
 
-/// Whether a counter of this name counts dropped packets.
+/// Returns whether the named counter counts dropped packets.
 pub fn is_drop(counter: &str) -> bool {
     !is_bypass(counter) && !is_exposure(counter) && !is_unmatched(counter)
 }
 
-/// Whether a counter of this name counts packets that went unencrypted by an entry of the access list.
+/// Returns whether the named counter counts packets that the access list allowed in plaintext.
 pub fn is_bypass(counter: &str) -> bool {
     counter.starts_with(BYPASS)
 }
 
-/// Whether a counter of this name counts packets that are not encrypted though a permit covers their destination, for none covers their source:
-/// often those of hosts whose addresses are translated before they come to us.
+/// Returns whether the named counter counts unencrypted packets that match a permit rule's
+/// destination but no permit rule's source. A common cause is source NAT before the packets reach
+/// this member.
 pub fn is_unmatched(counter: &str) -> bool {
     counter.starts_with(UNMATCHED)
 }
 
-/// Whether the rules remember more of what a counter of this name counts: whose packets they were.
+/// Returns whether the rules also record the source addresses of the packets that the named counter
+/// counts.
 pub fn is_remembered(counter: &str) -> bool {
     is_unmatched(counter) || counter == "clear_inbound"
 }
 
-/// Whether a counter of this name counts packets that were clear because no policy was known.
+/// Returns whether the named counter counts packets that passed in plaintext because the member had
+/// no policy.
 pub fn is_exposure(counter: &str) -> bool {
     counter.starts_with(EXPOSED)
 }
@@ -248,7 +258,7 @@ fn table(member: &str) -> String {
     format!("getvpn_{member}")
 }
 
-/// Families of nftables in which we have tables.
+/// The nftables families that the member's tables use.
 #[derive(Clone, Copy)]
 pub(crate) enum TableFamily {
     Inet,
@@ -267,7 +277,8 @@ pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), GuardE
     commit(&without(word, name))
 }
 
-/// Returns `false` if the kernel says that there is no such table.
+/// Returns whether the table exists. If the query fails for another reason, assumes that the table
+/// exists.
 pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
     let family = match family {
         TableFamily::Inet => NetfilterProtoFamily::Inet,
@@ -276,18 +287,18 @@ pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
     !lacks_table(family, name)
 }
 
-/// The beginning of a transaction that removes a table or makes it anew. Declaring it first makes the deletion succeed whether or not
-/// it existed.
+/// Returns `nft` commands that delete a table, for use before recreating it or on their own. The
+/// commands declare the table first, so the deletion succeeds even if it did not exist.
 pub(crate) fn without(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
 }
 
-/// Carries out all of a transaction, or nothing of it.
+/// Applies an `nft` script atomically.
 pub(crate) fn commit(transaction: &str) -> Result<(), GuardError> {
     nft(&["-f", "-"], transaction).map(drop)
 }
 
-/// What `nft list` answers.
+/// Runs `nft list` and returns its output.
 pub(crate) fn list(what: &[&str]) -> Result<String, GuardError> {
     let output = nft(&[&["list"], what].concat(), "")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -302,7 +313,7 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError>
             .stderr(Stdio::piped())
             .spawn()
     };
-    // The folder of system programs is not on every user's search path.
+    // Fall back to `/usr/sbin`, which is not on every user's `PATH`.
     let mut child = match spawn("nft") {
         Err(error) if error.kind() == ErrorKind::NotFound => spawn("/usr/sbin/nft"),
         other => other,
@@ -311,7 +322,7 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError>
         ErrorKind::NotFound => GuardError::ProgramMissing,
         _ => GuardError::Run(error),
     })?;
-    // A program that ends before reading everything says why on its error output.
+    // Ignore a broken pipe: if `nft` exits before reading all input, its stderr gives the reason.
     if let Some(mut pipe) = child.stdin.take()
         && let Err(error) = pipe.write_all(input.as_bytes())
         && error.kind() != ErrorKind::BrokenPipe

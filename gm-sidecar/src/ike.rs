@@ -1,7 +1,7 @@
-//! The sockets for IKE messages: registration, unicast rekeys and multicast rekeys.
+//! IKE sockets for registration and for unicast and multicast rekeys.
 //!
-//! Everything that arrives, on whichever socket, goes into one queue. Every socket carries our mark, so that its packets
-//! pass the firewall rules and take the ordinary routes.
+//! Datagrams from all sockets go into one queue. The sockets carry the member's mark, so their
+//! packets pass the firewall and use the normal routes.
 
 mod rekey_groups;
 
@@ -23,26 +23,27 @@ use rekey_groups::GroupMembership;
 
 pub use rekey_groups::RekeyGroup;
 
-/// Datagrams that wait to be handled; beyond that the kernel's buffers take over.
+/// Capacity of the queue of received datagrams. When it is full, datagrams wait in the socket
+/// buffers.
 const QUEUE: usize = 256;
 
-/// What is tried when the kernel refuses a port.
+/// The `action` of an `IkeError` for a failed bind.
 const BIND: &str = "bind the registration port";
 
-/// Largest UDP payload.
+/// Upper bound on the length of a UDP payload.
 const LARGEST: usize = 65_535;
 
-/// A datagram that arrived.
+/// A datagram received on an IKE socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival {
-    /// Where: our port, and our address if it is known.
+    /// Local port and, if known, local address that received the datagram.
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    /// The payload, with non-ESP marker if it came to port 4500.
+    /// UDP payload, including the non-ESP marker if received on port 4500.
     pub payload: Vec<u8>,
 }
 
-/// Why a socket cannot be had.
+/// Error opening an IKE socket.
 #[derive(Debug, thiserror::Error)]
 pub enum IkeError {
     #[error(
@@ -68,9 +69,10 @@ pub struct IkeSockets {
     v6: Option<Arc<UdpSocket>>,
     port: u16,
     mark: u32,
-    /// Our addresses that messages leave from, at most one of each IP version; without one the routes choose.
+    /// Source addresses for outgoing messages, at most one per IP version. If there is none, the
+    /// kernel selects the address.
     sources: Vec<IpAddr>,
-    /// Sends from the ESP port; absent until the packet path is up.
+    /// Sender for the NAT-T (ESP) port. `None` until the data path has started.
     nat_traversal: Option<IkeSender>,
     groups: BTreeMap<RekeyGroup, GroupMembership>,
     sender: mpsc::Sender<Arrival>,
@@ -96,7 +98,7 @@ impl IkeSockets {
         Ok(sockets)
     }
 
-    /// Binds what is not bound yet and `key_servers` need.
+    /// Binds a socket for each address family in `key_servers` that has no socket yet.
     pub fn reach(&mut self, key_servers: &[SocketAddr]) -> Result<(), IkeError> {
         if self.v4.is_none() && key_servers.iter().any(SocketAddr::is_ipv4) {
             self.v4 = Some(self.bind_any(Ipv4Addr::UNSPECIFIED.into())?);
@@ -107,7 +109,7 @@ impl IkeSockets {
         Ok(())
     }
 
-    /// Our ports, where unicast rekeys arrive.
+    /// Returns the bound local ports, on which unicast rekeys arrive.
     pub fn ports(&self) -> Vec<u16> {
         let mut ports: Vec<u16> = [&self.v4, &self.v6]
             .into_iter()
@@ -119,8 +121,9 @@ impl IkeSockets {
         ports
     }
 
-    /// Binds the configured port, or any where that one is not for us: without CAP_NET_BIND_SERVICE the kernel keeps
-    /// ports below `ip_unprivileged_port_start`, and a key server answers to whatever port we ask from.
+    /// Binds the configured port, falling back to an ephemeral port if permission is denied. Ports
+    /// below `ip_unprivileged_port_start` require `CAP_NET_BIND_SERVICE`, and key servers respond
+    /// to any source port.
     fn bind_any(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
         match self.listen(SocketAddr::new(address, self.port)) {
             Err(IkeError::Forbidden { action }) if action == BIND && self.port != 0 => {
@@ -134,22 +137,22 @@ impl IkeSockets {
         }
     }
 
-    /// Our port towards `remote`.
+    /// Returns the local port used for messages to `remote`.
     pub fn local_port(&self, remote: SocketAddr) -> u16 {
         self.socket_to(remote)
             .and_then(|socket| socket.local_addr().ok())
             .map_or(self.port, |address| address.port())
     }
 
-    /// Lets messages to `remote`, and to others of its IP version, leave from our address `source`; `None` leaves that to
-    /// the routes.
+    /// Sets the source address for all peers with the IP version of `remote`. With `None`, the
+    /// kernel selects the address.
     pub fn speak_from(&mut self, source: Option<IpAddr>, remote: SocketAddr) {
         self.sources
             .retain(|known| known.is_ipv4() != remote.is_ipv4());
         self.sources.extend(source);
     }
 
-    /// The next datagram that arrived. Cancel-safe.
+    /// Waits for the next datagram. Cancel-safe.
     pub async fn receive(&mut self) -> Arrival {
         match self.receiver.recv().await {
             Some(arrival) => arrival,
@@ -158,7 +161,8 @@ impl IkeSockets {
         }
     }
 
-    /// Shares the packet path's port 4500: takes IKE messages that arrive there, and sends through `through`.
+    /// Shares the data path's port 4500: receives IKE messages from `datagrams` and sends with
+    /// `esp_sender`.
     pub fn share_esp_port(
         &mut self,
         mut datagrams: mpsc::Receiver<IkeDatagram>,
@@ -181,8 +185,8 @@ impl IkeSockets {
         });
     }
 
-    /// Sends a datagram from the socket that its local port names.
-    /// Errors: The kernel's answer; the protocol repeats what matters.
+    /// Sends a datagram from the socket that matches its local port. Errors: Returns the OS error.
+    /// The protocol retransmits lost messages where needed.
     pub async fn send(&self, transmit: &Transmit) -> io::Result<()> {
         if transmit.local.port() == NAT_TRAVERSAL_PORT && self.port != NAT_TRAVERSAL_PORT {
             let sender = self.nat_traversal.as_ref();
@@ -243,7 +247,7 @@ impl IkeSockets {
         Ok(socket)
     }
 
-    /// Reads a socket into the queue until it is aborted.
+    /// Spawns a task that forwards datagrams from `socket` to the queue until the task is aborted.
     fn read(&self, socket: Arc<UdpSocket>, local: SocketAddr) -> JoinHandle<()> {
         let sender = self.sender.clone();
         tokio::spawn(async move {
@@ -261,7 +265,8 @@ impl IkeSockets {
                             return;
                         }
                     }
-                    // An ICMP error of something sent earlier; the protocol's timers know better.
+                    // This is an ICMP error for an earlier datagram. Leave failure detection to the
+                    // protocol's timeouts.
                     Err(error) => tracing::debug!(%local, %error, "socket error"),
                 }
             }

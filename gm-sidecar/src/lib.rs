@@ -1,10 +1,10 @@
-//! The group member's process: what it does with the decisions of `gm-core`.
+//! The group member process, which performs the I/O for the state machines in `gm-core`.
 //!
-//! [`guard`] keeps protected traffic from going unencrypted, whatever else happens; [`network`] leads it into the packet
-//! path ([`datapath`]); [`ike`] carries registration and rekeys; [`runner`] moves everything; [`control`] and [`metrics`]
-//! show it.
+//! [`firewall`] ensures that protected traffic never passes unencrypted. [`network`] routes that
+//! traffic into the [`datapath`]. [`ike`] sends and receives registrations and rekeys. [`runner`]
+//! is the event loop. [`control`] and [`metrics`] expose the member's state.
 
-// `println!` panics when its reader has gone; see `runtime::standard_output`.
+// `println!` panics if stdout is a closed pipe. See `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod agent_api;
@@ -39,17 +39,18 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-/// The directory of a node with the agent's sockets and the files of its members.
+/// Host directory that holds the node agent's sockets and its members' files.
 const NODE_DIRECTORY: &str = "/run/getvpn/node";
 
-/// One thread: the control side is never busy, and a single thread keeps its order plain.
+/// Builds a single-threaded tokio runtime. The control plane has little load, and one thread keeps
+/// the order of events simple.
 fn executor() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
 }
 
-/// What `future` brings; without one, nothing ever.
+/// Awaits `future`, or stays pending forever if it is `None`.
 async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
     match future {
         Some(future) => future.await,
@@ -57,7 +58,7 @@ async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
     }
 }
 
-/// Creates a directory, and those above it, for its owner alone.
+/// Creates a directory and its missing parents with mode 0700.
 fn private_directory(path: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

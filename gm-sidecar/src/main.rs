@@ -1,6 +1,7 @@
 //! Group member: encrypts the traffic of a pod, gateway or VM.
 
-/// Cipher libraries and growing buffers leave copies of keys in freed memory.
+/// Allocator that zeroizes freed memory, where cipher libraries and reallocated buffers would
+/// otherwise leave copies of keys.
 #[global_allocator]
 static MEMORY: runtime::memory::Erasing = runtime::memory::Erasing;
 

@@ -1,10 +1,10 @@
-//! The events that a group member tells of.
+//! Catalogue of the events that a group member logs.
 
 use gm_core::member::MemberEventKind;
 use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
-/// The message by which an event of a membership is told.
+/// Returns the log message for a membership event.
 pub(crate) fn of(event: &MemberEventKind) -> &'static Message {
     match event {
         MemberEventKind::RegistrationStarted { .. } => &REGISTRATION_STARTED,

@@ -1,7 +1,7 @@
-//! Metrics for Prometheus, from the same report that the control socket shows.
+//! Prometheus metrics, derived from the same status report that the control socket serves.
 //!
-//! The runner leaves a fresh report once a second; a scrape never waits for it. Labels are closed
-//! lists: groups of the configuration, drop reasons, phases.
+//! The runner publishes a new report every second, so a scrape never waits for the runner. Label
+//! values are bounded: configured groups, drop reasons and phases.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use runtime::message::Counts;
 use crate::control::report::{GroupReport, PacketReport, Report};
 use crate::messages;
 
-/// The report that scrapes read.
+/// The most recent status report, shared between the runner and the metrics endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct LatestReport(Arc<Mutex<Report>>);
 
@@ -34,7 +34,7 @@ impl LatestReport {
     }
 }
 
-/// A registry whose metrics are those of `latest`.
+/// Creates a registry that exports `latest` as metrics.
 pub fn registry(latest: LatestReport) -> Registry {
     let mut registry = Registry::with_prefix("getvpn_member");
     registry.register("build", "What runs", Info::new(runtime::version::labels()));
@@ -95,7 +95,8 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
         "Octets of the inner packets encrypted and sent, or received and decrypted",
         each(|packets| [packets.sent_octets, packets.received_octets]),
     )?;
-    // The report leaves zeros out. Here they are wanted: nobody sees the first drop of a figure that begins with it.
+    // Export the zero counts that the report omits. `rate()` would miss the first drop if the
+    // series only appeared with it.
     let drops = DropReason::ALL.iter().map(|reason| {
         let count = report.drops.get(reason.label()).copied().unwrap_or(0);
         (vec![("reason", reason.label().to_owned())], as_value(count))
@@ -182,7 +183,7 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
     scrape.counters("rekeys", help, rekeys)
 }
 
-/// Where the metrics of one scrape are written.
+/// Encoder for the metrics of one scrape.
 struct Scrape<'a>(DescriptorEncoder<'a>);
 
 impl Scrape<'_> {
@@ -213,7 +214,7 @@ impl Scrape<'_> {
     }
 }
 
-/// The samples of a metric without labels.
+/// Returns the single sample of a metric without labels.
 fn single(value: f64) -> Vec<Sample> {
     vec![(Vec::new(), value)]
 }
@@ -222,7 +223,8 @@ fn flag(value: bool) -> f64 {
     if value { 1.0 } else { 0.0 }
 }
 
-/// Prometheus counts in floating point; above 2^53 the last digits are lost, as everywhere there.
+/// Converts a count to a Prometheus sample. Like all Prometheus values, it loses precision above
+/// 2^53.
 fn as_value(count: u64) -> f64 {
     count as f64
 }

@@ -1,4 +1,4 @@
-//! Questions to the kernel's netfilter: its rules, and the connections that it tracks.
+//! Netlink access to nftables and conntrack.
 
 pub(crate) mod connections;
 pub(crate) mod elements;
@@ -26,12 +26,13 @@ pub(crate) fn send(
     netlink::send(socket, NetfilterMessage::new(header, message), flags)
 }
 
-/// A socket for questions.
+/// Opens a netfilter netlink socket for requests.
 pub(crate) fn connect() -> io::Result<Socket> {
     netlink::connect(NETLINK_NETFILTER)
 }
 
-/// Whether the kernel says that there is no such table. That takes microseconds, and a run of `nft` milliseconds.
+/// Returns whether the kernel reports that the table does not exist. The query takes microseconds,
+/// whereas running `nft` takes milliseconds.
 pub(crate) fn lacks_table(family: NetfilterProtoFamily, name: &str) -> bool {
     let asked = connect().and_then(|socket| {
         let attributes = vec![TableAttribute::Name(name.to_owned())];

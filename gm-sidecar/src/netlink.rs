@@ -1,4 +1,4 @@
-//! Questions to the kernel over netlink, and its answers.
+//! Helpers for netlink requests, responses and subscriptions.
 
 use std::io;
 
@@ -16,7 +16,7 @@ pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// A socket on which the kernel tells of what happens in these groups, from now on. Needs a tokio runtime.
+/// Opens a netlink socket subscribed to the multicast `groups`. Requires a tokio runtime.
 pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<TokioSocket> {
     let mut socket = TokioSocket::new(protocol)?;
     socket.socket_mut().bind_auto()?;
@@ -45,7 +45,7 @@ pub(crate) fn encode<T: NetlinkSerializable>(message: T, flags: u16) -> Vec<u8> 
     bytes
 }
 
-/// Hands every message of an answer to `take`, up to the end of the answer.
+/// Reads a complete netlink response and calls `on_message` for each message in it.
 pub(crate) fn receive<T: NetlinkDeserializable>(
     socket: &Socket,
     mut take: impl FnMut(T),
@@ -62,7 +62,7 @@ pub(crate) fn receive<T: NetlinkDeserializable>(
                 NetlinkPayload::InnerMessage(message) => take(message),
                 _ => {}
             }
-            // Messages begin at multiples of four octets.
+            // Netlink messages are aligned to four bytes.
             let length = usize::try_from(packet.header.length).unwrap_or(usize::MAX);
             let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
             rest = rest.get(next.max(4)..).unwrap_or_default();

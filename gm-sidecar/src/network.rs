@@ -1,9 +1,9 @@
-//! Routes that lead the group's traffic into the TUN device, and what else the kernel must be told
-//! so that it works: reverse-path checks, multicast memberships.
+//! Routes protected traffic into the TUN device, and manages the related kernel settings:
+//! reverse-path filtering and multicast memberships.
 //!
-//! Policy becomes routing rules (`routing_plan`); this module makes the kernel hold exactly those, and removes exactly
-//! those. It never decides whether a packet may go unencrypted: that is the [`crate::guard`]'s business, and holds whatever
-//! happens here.
+//! `routing_plan` converts the policy into routing rules, and this module installs and removes
+//! exactly those rules. Routing never decides whether a packet may pass unencrypted.
+//! [`crate::firewall`] enforces that independently.
 
 mod destination_tables;
 mod error;
@@ -39,75 +39,82 @@ pub use stacked::Stacked;
 pub use succession::Position;
 pub use tunnels::{check_interfaces, other_tunnels};
 
-/// Whether the host forwards packets for others.
+/// Returns whether IP forwarding is enabled for IPv4 or IPv6.
 pub fn forwards() -> bool {
     [Family::V4, Family::V6].into_iter().any(sysctl::forwards)
 }
 
-/// How many rules fit into one of the two banks of preferences.
+/// Number of `ip rule` preferences in each of the two ranges (banks) that updates alternate
+/// between.
 const BANK: u32 = 2000;
-/// The kernel counts devices from one.
+/// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE: u32 = 0;
-/// Octets the kernel hands over at once at most. Cut into packets and sealed they fit the 65,507 octets of a burst for
-/// every link MTU from 800 octets on.
+/// GSO size limit of the TUN device, in bytes. After segmentation and encryption, one read fits in
+/// a 65,507-byte UDP GSO batch for any link MTU of at least 800.
 const LARGEST_READ: u32 = 61_000;
-/// The limit with a rule between members. Sockets then size their packets for the protected interface, and the kernel would
-/// segment in software all that exceed the TUN device's limit.
+/// GSO size limit when the policy has a member-to-member rule. Sockets then size their packets for
+/// the protected interface, and the kernel would segment in software any packet above the TUN
+/// device's limit.
 const LARGEST_DIVERTED_READ: u32 = 65_536;
 
-/// What decides about routes and rules.
+/// Inputs from which the routes and rules are computed.
 #[derive(PartialEq)]
 struct Basis {
     plan: TrafficPlan,
     host: Host,
-    /// Without IPv6 on the device there is none in the pod; the firewall rules hold for it all the same.
+    /// Whether IPv6 is disabled on the TUN device, and therefore in the pod. The firewall rules
+    /// still cover IPv6.
     lacks_ipv6: bool,
 }
 
-/// Removes the routing rules and routes that an earlier process of this member left behind. Needs a tokio runtime.
+/// Removes the routing rules and routes that an earlier process of this member left behind. Needs a
+/// tokio runtime.
 pub async fn remove_left_behind(config: &NetworkConfig) -> Result<(), NetworkError> {
     Kernel::open()?.remove_ours(config.routing_table).await
 }
 
-/// The routers beside this host: the next hops of its routes. Needs a tokio runtime.
+/// Returns the next-hop addresses of this host's routes. Requires a tokio runtime.
 pub async fn next_hops() -> Result<Vec<IpAddr>, NetworkError> {
     Kernel::open()?.next_hops().await
 }
 
-/// The kernel's routing as far as it is ours.
+/// Manager of the member's routes and routing rules.
 pub struct Network {
     kernel: Kernel,
     names: Names,
     preference: u32,
-    /// What routes and rules were made from when all were in force.
+    /// Inputs of the last successful update. `None` if no update has completed or the last one
+    /// failed.
     basis: Option<Basis>,
-    /// The plan in force, and its turn at the tables for lists of networks.
+    /// The active routing plan. `table_parity` selects the routing tables that it uses.
     plan: RoutingPlan,
     turn: Turn,
-    /// Rules in force, in order, and the preference of the first one.
+    /// Installed routing rules, in order, with preferences starting at `first_preference`.
     rules: Vec<Rule>,
     first_preference: u32,
     routes: Vec<Route>,
-    /// Whether a change has begun and not ended.
+    /// Whether an update was started but not completed.
     unfinished: bool,
-    /// How many rules and routes of ours the kernel had after we changed them last.
+    /// Number of our rules and routes that the kernel reported after the last update.
     held: Option<usize>,
-    /// Whether the kernel was seen to have exactly as many as were made.
+    /// Whether the kernel's count of our rules and routes has ever matched the expected count.
     exact: bool,
-    /// Whether others changed them since: all are to be set again.
+    /// Whether all rules and routes must be reinstalled, for example because another process
+    /// changed them.
     altered: bool,
-    /// Whether what an earlier process of this member left behind may still be there.
+    /// Whether rules and routes from a previous process of this member may still exist.
     inherited: bool,
-    /// Whether the routes of the process before carry packets until ours stand beside them.
+    /// Whether a handover is in progress. The previous process's routes then stay until ours are
+    /// installed.
     succeeds: bool,
-    /// Devices whose reverse-path check was relaxed, and what it was before.
+    /// Interface index and original value of each `rp_filter` setting that was relaxed.
     relaxed: Vec<(u32, i32)>,
 }
 
 impl Network {
-    /// Opens the routing socket. What an earlier process of this member left behind stays until there is something new: it
-    /// closes what must not go unencrypted. Needs a tokio runtime.
-    /// Errors: [`NetworkError`]; a missing interface is found here.
+    /// Opens the rtnetlink socket. Keeps a previous process's routes until the first update,
+    /// because they block plaintext traffic. Requires a tokio runtime. Errors: Returns a
+    /// [`NetworkError`], for example if an interface does not exist.
     pub async fn open(
         config: &NetworkConfig,
         interfaces: &[String],
@@ -140,12 +147,12 @@ impl Network {
         })
     }
 
-    /// Makes the kernel route as `plan` says, through the TUN device with index `tun_index`.
+    /// Installs the routing for `plan` through the TUN device with index `tun_index`.
     ///
-    /// New rules stand beside the old ones before those go, so every packet is routed by the old
-    /// list or the new one. Where nothing changed, this only looks whether all is still there.
-    /// Errors: [`NetworkError`]. Unencrypted traffic is impossible even then: the firewall rules do not depend on
-    /// routes.
+    /// New rules are added before the old rules are removed, so every packet is routed by either
+    /// the old or the new list. If nothing changed, only verifies that the rules and routes still
+    /// exist. Errors: Returns a [`NetworkError`]. A failure cannot leak plaintext, because the
+    /// firewall does not depend on routes.
     pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
         let (mut host, held) = self.host().await?;
         if plan.roster_groups().next().is_some() {
@@ -156,7 +163,7 @@ impl Network {
             }
         }
         if self.held.is_some_and(|known| known != held) {
-            // As systemd-networkd does when it starts: it removes the rules that it did not make.
+            // For example, systemd-networkd removes rules that it did not create when it starts.
             tracing::warn!("routing rules or routes of this member were removed; restoring them");
             self.altered = true;
             self.held = None;
@@ -179,7 +186,8 @@ impl Network {
         Ok(())
     }
 
-    /// Closes by routes alone what `plan` closes, where there can be no firewall rules. No device is needed.
+    /// Enforces the fail-close state of `plan` with routes alone, for when the firewall cannot be
+    /// installed. Needs no TUN device.
     pub async fn refuse(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
         let (host, _) = self.host().await?;
         let basis = Basis {
@@ -190,7 +198,7 @@ impl Network {
         self.change(&basis, NO_DEVICE).await
     }
 
-    /// Changes what is not as `basis` wants it.
+    /// Reconciles the kernel's rules and routes with `inputs`.
     async fn change(&mut self, basis: &Basis, tun_index: u32) -> Result<(), NetworkError> {
         let plan = RoutingPlan::build(&basis.plan, &self.names, &basis.host);
         let turn = if plan == self.plan {
@@ -204,7 +212,8 @@ impl Network {
         };
         let mut wanted = in_tables(plan.clone());
         if wanted.rules.len() > BANK as usize {
-            // Rather drop what comes from sources that no rule names than have no routes at all.
+            // There are too many rules, so omit the per-source list. Dropping packets from sources
+            // that no rule matches is better than having no routes.
             wanted = in_tables(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
@@ -244,10 +253,11 @@ impl Network {
         } else {
             (Vec::new(), 0)
         };
-        // From here on the new plan is in force, whatever becomes of the old one.
+        // The new plan is now active, even if removing the old plan fails.
         let old_routes = std::mem::replace(&mut self.routes, wanted.routes);
         (self.plan, self.turn) = (plan, turn);
-        // From the end: while the old rules come first, they are a beginning of their list and the new ones are whole.
+        // Delete in reverse order. If the old rules have priority, those remaining are always a
+        // prefix of the old list, followed by the complete new list.
         for at in known_sources::order(&old_rules).into_iter().rev() {
             if let (Some(rule), Ok(place)) = (old_rules.get(at), u32::try_from(at)) {
                 let preference = old_first.saturating_add(place);
@@ -269,15 +279,17 @@ impl Network {
             let held = self.host().await?.1;
             let whole = self.made().contains(&held);
             self.exact |= whole;
-            // Somebody took some away meanwhile. The kernel told of it, and the look that follows sets them again.
+            // A mismatch means that another process removed rules or routes during the update. The
+            // resulting netlink event triggers a check that reinstalls them.
             self.altered = self.exact && !whole;
             self.held = (!self.altered).then_some(held);
         }
         Ok(())
     }
 
-    /// Lets the kernel hand over only as much of a flow at once as fits one burst after sealing. With more, every read
-    /// makes a full burst and a short one, which costs as much. A kernel that refuses only makes the data path slower.
+    /// Limits the TUN device's GSO size so that each read fits in one GSO batch after encryption. A
+    /// larger read would need a second, short batch that costs as much as a full one. A failure
+    /// only reduces throughput.
     pub async fn fit_trains(&self, tun_index: u32) {
         self.limit_reads(tun_index, LARGEST_READ).await;
     }
@@ -288,29 +300,30 @@ impl Network {
         }
     }
 
-    /// Removes every rule and route of ours and undoes the relaxed reverse-path checks.
+    /// Removes all of the member's rules and routes and restores the `rp_filter` settings.
     pub async fn remove(&mut self) -> Result<(), NetworkError> {
         self.leave().await;
         self.kernel.remove_ours(self.names.table).await
     }
 
-    /// Undoes the relaxed reverse-path checks, and leaves the rules behind: without the device they refuse what would have been
-    /// encrypted.
+    /// Restores the `rp_filter` settings but keeps the routing rules, which reject protected
+    /// traffic once the TUN device is gone.
     pub async fn leave(&mut self) {
         for (device, before) in self.relaxed.drain(..) {
-            // A device that has gone took its switches with it.
+            // A failure is harmless if the device has been deleted.
             if let Err(error) = self.kernel.set_reverse_path_check(device, before).await {
                 tracing::debug!(device, %error, "cannot restore the reverse-path filter");
             }
         }
     }
 
-    /// Removes the device `tun` left by a dead process, if it is there and is a TUN device.
+    /// Removes the TUN device left by a dead process. Does nothing if the device is missing or is
+    /// not a TUN device.
     pub async fn remove_device(&self) -> Result<(), NetworkError> {
         self.kernel.delete_tun(&self.names.tun).await
     }
 
-    /// What the kernel tells about the host, and how many rules and routes of ours it has.
+    /// Reads the host's network state and counts our installed rules and routes.
     async fn host(&self) -> Result<(Host, usize), NetworkError> {
         let (mut host, routes) = self.kernel.host(&self.names.interfaces).await?;
         let (rules, has_later_rules) = self.kernel.count_rules(self.preference).await?;
@@ -322,7 +335,8 @@ impl Network {
         Ok((host, rules + routes))
     }
 
-    /// How many rules and routes there should be: all of them, or those of IPv4 where the kernel has nothing else.
+    /// Returns the two valid counts of installed rules and routes: the total, and the IPv4-only
+    /// count for kernels without IPv6.
     fn made(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
@@ -333,17 +347,19 @@ impl Network {
         ]
     }
 
-    /// Removes what a change that failed has made.
+    /// Removes our rules and routes that are not in the active plan, such as those left by a failed
+    /// update.
     async fn remove_leftovers(&self) -> Result<(), NetworkError> {
         let count = u32::try_from(self.rules.len()).unwrap_or(u32::MAX);
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
         self.kernel.remove_others(&preferences, &self.routes).await
     }
 
-    /// Adds these rules in the bank that is free, and says which ones they replace, with the preference of the first.
+    /// Installs `desired` in the unused preference range. Returns the replaced rules and their
+    /// first preference.
     ///
-    /// The banks change places. Adding in order means that, if the new rules come first, they are a beginning of their list
-    /// while the old ones are whole.
+    /// Rules are added in order. If the new rules have priority, those added so far are always a
+    /// prefix of the new list, followed by the complete old list.
     async fn add_rules(&mut self, wanted: Vec<Rule>) -> Result<(Vec<Rule>, u32), NetworkError> {
         let first = if self.first_preference == self.preference {
             self.preference.saturating_add(BANK)
@@ -361,8 +377,9 @@ impl Network {
         Ok((old, old_first))
     }
 
-    /// Encrypted packets arrive where routing says that their source is behind the TUN device, and with a direction
-    /// of its own a flow arrives at one device and leaves by another: a strict reverse-path check would drop them.
+    /// Switches strict `rp_filter` to loose on the protected interfaces and the TUN device. Strict
+    /// mode would drop ESP packets, whose source is routed through the TUN device, and flows that
+    /// are encrypted in only one direction.
     async fn relax_reverse_path_checks(&mut self) -> Result<(), NetworkError> {
         for device in self.names.interfaces.iter().chain([&self.names.tun]) {
             if let Some(before) = sysctl::strict_reverse_path_check(device) {

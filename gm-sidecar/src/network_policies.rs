@@ -1,6 +1,8 @@
-//! NetworkPolicies inside of encrypted packets: rules for what passes the TUN device, in a table of their own.
+//! Enforces NetworkPolicies on encrypted traffic, with a separate nftables table that filters the
+//! inner packets on the TUN device.
 //!
-//! The kernel asks them for the first packet of a connection. So whatever changes, connections that are open go on.
+//! The rules apply only to the first packet of a connection, so policy changes do not affect
+//! established connections.
 
 use std::fmt::Write as _;
 
@@ -13,8 +15,8 @@ use crate::guard::{
     GuardError, ROSTER_MARK, TableFamily, commit, has_table, remove_table, without,
 };
 
-/// Puts `policies` in force in place of those before; with none, nothing is limited.
-/// Errors: [`GuardError`]; what was in force before still is.
+/// Replaces the installed NetworkPolicy rules with `policies`. `None` allows all traffic. Errors:
+/// On a [`FirewallError`], the previous rules stay active.
 pub(crate) fn install(
     member: &str,
     tun_device: &str,
@@ -26,12 +28,12 @@ pub(crate) fn install(
     }
 }
 
-/// Removes the rules of `member`; does nothing when there are none.
+/// Removes the NetworkPolicy rules of `member`, if there are any.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &table(member))
 }
 
-/// Returns whether the kernel has the table of `member`.
+/// Returns whether the NetworkPolicy table of `member` exists.
 pub(crate) fn is_installed(member: &str) -> bool {
     has_table(TableFamily::Inet, &table(member))
 }
@@ -45,7 +47,8 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
     let mut text = format!("{}table inet {name} {{\n", without("inet", &name));
     for (chain, hook, interface, address, allowed) in [
         ("ingress", "input", "iifname", "saddr", &policies.ingress),
-        // In the output hook, a packet to a Service still has the interface of its first route.
+        // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
+        // output interface.
         (
             "egress",
             "postrouting",
@@ -60,7 +63,8 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
-            // The receiving member consumes hellos and probes.
+            // Always allow hellos and probes between members. The receiving member consumes them,
+            // so they reach no application.
             let _ = writeln!(
                 text,
                 "\t\tudp dport {HELLO_PORT} meta mark {ROSTER_MARK:#x} accept"
@@ -83,7 +87,8 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
     text
 }
 
-/// How packets to or from the other ends are recognised, one text for each IP family; an empty one for any.
+/// Returns a match expression per IP family for the allowed peers, or one empty expression if any
+/// peer is allowed.
 fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
     if allowed.networks.is_empty() {
         return vec![String::new()];

@@ -1,7 +1,8 @@
 //! Keeps the TCP connections of a running pod open while it joins or leaves a group (ADR 19).
 //!
-//! The node has translated the pod's connections to Services, and cannot translate encrypted packets. [`track`] keeps the member
-//! from choosing new endpoints for them, [`adopt`] moves their translation into the pod, and [`release`] leaves it there.
+//! The node DNATs the pod's existing connections to Services, but cannot DNAT encrypted packets.
+//! [`track`] stops the member from choosing new endpoints for those connections. [`adopt`] moves
+//! their NAT entries into the pod, and [`release`] leaves the entries there.
 
 mod sockets;
 #[cfg(test)]
@@ -21,7 +22,7 @@ use crate::netfilter::elements::{Batch, Field, Value, Writer};
 use crate::netfilter::tracked::{Connection, Entry, Tracked};
 pub(crate) use sockets::Sockets;
 
-/// The table that pauses connections while they are moved.
+/// Name of the nftables table that pauses connections while their NAT entries are moved.
 const PAUSE_TABLE: &str = "getvpn_adoption";
 
 /// The number of connections that are paused at a time.
@@ -31,8 +32,9 @@ fn table(member: &str) -> String {
     format!("getvpn_{member}_connections")
 }
 
-/// Turns on connection tracking with the open connections already in the table. The kernel would otherwise take the next packet
-/// of each for the start of a new connection, and apply Services and NetworkPolicies to it.
+/// Enables conntrack in the pod, after seeding it with the open connections. Otherwise the kernel
+/// would treat each connection's next packet as a new connection and apply Services and
+/// NetworkPolicies to it.
 pub(crate) fn track(member: &str) -> io::Result<()> {
     let name = table(member);
     if has_table(TableFamily::Inet, &name) {
@@ -52,11 +54,12 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
         io::Result::Ok(())
     };
     add_missing()?;
-    // The kernel tracks and translates connections for as long as any table has such a chain.
+    // The kernel keeps conntrack and NAT enabled as long as any table has a NAT chain like this
+    // one.
     let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
     commit(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
-    // The kernel may have missed the end of these.
+    // Remove seeded entries whose sockets have closed, because conntrack may have missed the close.
     for closed in added.difference(&Sockets::list()?.open) {
         if tracked.get(*closed)?.is_some_and(|it| it.is_open()) {
             tracked.remove(*closed)?;
@@ -65,10 +68,10 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes [`track`], unless the pod translates a connection that is still open.
+/// Undoes [`track`], unless an open connection still depends on NAT in the pod.
 pub(crate) fn release(member: &str) -> Result<(), GuardError> {
     let is_needed = || {
-        // Nothing would move these to another endpoint any more.
+        // Delete DNATed UDP flows, because the member will no longer move them to another endpoint.
         connections::forget(|sent, reply| {
             sent.protocol == Some(Protocol::Udp) && sent.destination != reply.source
         })?;
@@ -82,7 +85,7 @@ pub(crate) fn release(member: &str) -> Result<(), GuardError> {
     Ok(())
 }
 
-/// Returns those of the pod's `connections` that it does not translate.
+/// Returns the `connections` that have no NAT entry in the pod.
 pub(crate) fn untranslated(
     connections: impl Iterator<Item = Connection>,
 ) -> io::Result<Vec<Connection>> {
@@ -95,11 +98,13 @@ pub(crate) fn untranslated(
     Ok(found)
 }
 
-/// Moves the translation of the pod's connections to `services` from the `node` into the pod, in whose network it must run.
-/// Returns the connections whose endpoint the node's table does not show.
+/// Moves the NAT entries of the pod's connections to `services` from the node's conntrack table
+/// into the pod's. Must run in the pod's network namespace. Returns the connections whose endpoint
+/// is not in the node's table.
 ///
-/// The node does not see what a connection sends while it is encrypted, and would find its packets invalid afterwards. So this
-/// also turns off the node's check of sequence numbers for all connections of the pod.
+/// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
+/// follow sequence numbers while a connection is encrypted, and would later treat its packets as
+/// invalid.
 pub(crate) fn adopt(
     node: &Tracked,
     addresses: &[IpAddr],
@@ -107,7 +112,8 @@ pub(crate) fn adopt(
 ) -> io::Result<Vec<Connection>> {
     let pod = Tracked::open()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
-    // A privileged pod can have sockets with the addresses of others.
+    // Consider only the pod's own addresses, because a privileged pod can bind sockets to other
+    // hosts' addresses.
     for sent in Sockets::list()?
         .open
         .into_iter()
@@ -118,14 +124,17 @@ pub(crate) fn adopt(
         let is_service = services.contains(&leaving.destination);
         let on_node = node.get(leaving)?;
         match on_node {
-            // A part of the handshake was encrypted.
+            // The node saw only part of the handshake because the rest was encrypted, so remove its
+            // half-open entry.
             Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(leaving)?,
             _ => node.accept_gaps(leaving)?,
         }
         match on_node.filter(|it| it.original == leaving && it.has_nat()) {
-            // The server takes a masqueraded client for an outsider.
+            // Leave masqueraded connections on the node, because the server treats such a client as
+            // an outsider.
             Some(entry) if entry.translated.source.ip() != sent.source.ip() => {}
-            // To keep two connections apart, the node can also change the port of one that goes straight to a pod.
+            // Also move direct pod-to-pod connections, whose source port the node may have
+            // rewritten to avoid a collision.
             Some(entry) if is_service || entry.translated.destination == leaving.destination => {
                 movable.push((sent, leaving))
             }
@@ -147,7 +156,8 @@ pub(crate) fn adopt(
     Ok(unknown)
 }
 
-/// Each connection is given as its socket sends it, and as it leaves the pod.
+/// Moves NAT entries from `node` to `pod`, pausing each connection meanwhile. Each pair holds a
+/// connection's addresses at the socket and after the pod's NAT.
 fn move_connections(
     node: &Tracked,
     pod: &Tracked,
@@ -180,7 +190,7 @@ fn move_connections(
                 pod.remove(sent)?;
                 pod.insert(sent, translated)?;
                 node.remove(leaving)?;
-                // The server's next packet may create the entry at the same time.
+                // The insert can fail if a packet from the server creates the entry concurrently.
                 node.insert(translated, translated)
                     .or_else(|_| node.accept_gaps(translated))?;
             }
@@ -190,8 +200,9 @@ fn move_connections(
     Ok(())
 }
 
-/// Returns rules under which a paused connection sends nothing, and still receives what the node has translated. The timeout
-/// resumes it if the agent dies.
+/// Returns rules that drop a paused connection's outbound packets and let its inbound packets,
+/// already NATed by the node, skip conntrack. The set timeout resumes the connection if the agent
+/// dies.
 fn pause_rules() -> String {
     let mut text = format!(
         "{}table inet {PAUSE_TABLE} {{\n",

@@ -1,9 +1,9 @@
-//! Tests that change the rules of a kernel: in a network namespace of their own, so that those of this machine stay
+//! Helpers that run tests in a separate network namespace, so that the host's rules and routes stay
 //! untouched.
 
 use std::process::Command;
 
-/// Does it in a network namespace of a thread's own.
+/// Runs `work` on a new thread in a new network namespace.
 pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
     std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
@@ -13,12 +13,12 @@ pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
     .expect("what was to be shown");
 }
 
-/// A runtime for what is awaited on this thread.
+/// Builds a single-threaded tokio runtime.
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
     crate::executor().expect("a runtime")
 }
 
-/// Runs `ip` with these words.
+/// Runs `ip` with space-separated arguments and asserts that it succeeds.
 pub(crate) fn ip(words: &str) {
     let status = Command::new("ip").args(words.split(' ')).status();
     assert!(status.expect("ip runs").success(), "ip {words}");

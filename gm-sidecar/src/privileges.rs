@@ -1,8 +1,8 @@
-//! Gives up every capability that is not needed any more.
+//! Drops the capabilities that the member no longer needs after startup.
 //!
-//! A member must go on changing routes and firewall rules, so CAP_NET_ADMIN stays; CAP_NET_RAW stays for raw ESP and for IKE
-//! behind address translation. Everything else goes, for this process and for the programs it runs, whatever user it runs
-//! as.
+//! The member keeps `CAP_NET_ADMIN` to change routes and firewall rules, and `CAP_NET_RAW` for raw
+//! ESP and for IKE behind NAT. All other capabilities are dropped for this process and its
+//! children, even when running as root.
 
 use rustix::io::Errno;
 use rustix::thread::{
@@ -10,10 +10,10 @@ use rustix::thread::{
     remove_capability_from_bounding_set, set_capabilities,
 };
 
-/// What stays.
+/// Capabilities that the member keeps after startup.
 const KEPT: CapabilitySet = CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW);
 
-/// Why capabilities could not be given up.
+/// Error dropping capabilities.
 #[derive(Debug, thiserror::Error)]
 #[error("privileges: the kernel refused to {action}")]
 pub struct PrivilegeError {
@@ -21,22 +21,24 @@ pub struct PrivilegeError {
     source: Errno,
 }
 
-/// Whether the process may change routes and firewall rules at all.
+/// Returns whether the process has `CAP_NET_ADMIN`, which changing routes and firewall rules
+/// requires.
 pub fn can_administer_network() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
 }
 
-/// Keeps `KEPT` and gives up the rest. Call from the only thread of the process: later threads
-/// inherit the result, earlier ones would not.
-/// Errors: [`PrivilegeError`]. Nothing is gained in that case, and the member may go on.
+/// Drops all capabilities except `RETAINED_CAPABILITIES`. Call this while the process has one
+/// thread, because only threads created later inherit the result. Errors: Returns a
+/// [`PrivilegeError`]. The member can continue with the capabilities that it has.
 pub fn reduce() -> Result<(), PrivilegeError> {
     let refused = |action| move |source| PrivilegeError { action, source };
     let before = capabilities(None).map_err(refused("show capabilities"))?;
     let kept = before.permitted.intersection(KEPT);
     for capability in CapabilitySet::all().difference(kept).iter() {
         match remove_capability_from_bounding_set(capability) {
-            // Not allowed without CAP_SETPCAP; unknown to older kernels. The bounding set only
-            // matters for programs that grant capabilities, which no-new-privileges forbids anyway.
+            // Ignore `EPERM` (no `CAP_SETPCAP`) and `EINVAL` (capability unknown to this kernel).
+            // The bounding set matters only for executables that grant capabilities, which
+            // `no_new_privs` already prevents.
             Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
             Err(source) => return Err(refused("limit capabilities of programs")(source)),
         }
@@ -48,7 +50,7 @@ pub fn reduce() -> Result<(), PrivilegeError> {
     };
     set_capabilities(None, sets).map_err(refused("give up capabilities"))?;
     for capability in kept.iter() {
-        // Lets `nft` work when we are not root.
+        // Ambient capabilities let the `nft` child process work when the member is not root.
         configure_capability_in_ambient_set(capability, true)
             .map_err(refused("pass capabilities on"))?;
     }

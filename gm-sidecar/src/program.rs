@@ -1,4 +1,5 @@
-//! The program: arguments in, exit code out.
+//! Entry point of `gm-sidecar`: parses the arguments, runs the subcommand and returns the exit
+//! code.
 
 mod check;
 
@@ -28,7 +29,7 @@ use crate::renewal::Renewal;
 use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
 use crate::{privileges, reach};
 
-/// A message for the user, and the exit code that goes with it.
+/// An exit code and the error message to print.
 struct Failure(u8, String);
 
 impl Failure {
@@ -41,9 +42,10 @@ impl Failure {
     }
 }
 
-/// Runs it with the arguments of this process.
+/// Runs `gm-sidecar` with the process's arguments.
 ///
-/// It is here and not in the binary so that what it calls is compiled once, with the library.
+/// This function is in the library rather than the binary so that the code it calls is compiled
+/// only once.
 pub fn main() -> ExitCode {
     if plugin::is_invoked() {
         return plugin::main();
@@ -89,13 +91,14 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         Failure::usage("no configuration; give --config FILE, or see `gm-sidecar --help`")
     })?;
     if std::io::stdin().is_terminal() {
-        // Whoever types this may sit behind an interface that it closes.
+        // On a terminal, validate before installing any rules: the user may be connected through an
+        // interface that fail-close would block.
         let config = Config::load(&path).map_err(refuse_untouched)?;
         check::credentials(&config).map_err(refuse_untouched)?;
         let interfaces = runtime()?.block_on(check::interfaces(&config));
         interfaces.map_err(refuse_untouched)?;
     }
-    // Before anything else: from here on nothing leaves that must not.
+    // Install the firewall first, so that no protected traffic can leak during startup.
     let (config, guarded) = runtime()?.block_on(async {
         match Config::load(&path) {
             Ok(config) => {
@@ -143,12 +146,12 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     })
 }
 
-/// The member does not start, and this host stays as it is.
+/// Returns a usage error that also states that the host was not changed.
 fn refuse_untouched(fault: impl Display) -> Failure {
     Failure::usage(format!("{fault}\nNothing was changed on this host."))
 }
 
-/// Whether a failure is one of the surroundings or one that happened while running.
+/// Classifies `error` as a usage error (configuration or environment) or a runtime failure.
 fn explain(error: RunError) -> Failure {
     match error {
         RunError::Guard(_)
@@ -173,14 +176,15 @@ fn explain(error: RunError) -> Failure {
     }
 }
 
-/// The sidecar of a pod.
+/// Runs the member for a pod.
 fn in_pod() -> Result<(), Failure> {
-    // The agent of a node waits for them, and what it starts inherits that.
+    // Unblock all signals. The node agent blocks signals in order to wait for them, and its
+    // children inherit the mask.
     SigSet::empty()
         .thread_set_mask()
         .map_err(Failure::running)?;
     let surroundings = Surroundings::from_environment().map_err(Failure::usage)?;
-    // Before anything else: from here on nothing leaves that must not.
+    // Install the firewall first, so that no protected traffic can leak during startup.
     let guarded = runtime()?
         .block_on(pod::close(&surroundings))
         .map_err(Failure::usage)?;
@@ -200,7 +204,7 @@ fn in_pod() -> Result<(), Failure> {
                 other => Failure::running(other),
             })
     })?;
-    // The runtime is gone, and with it the sockets that the successor binds.
+    // Dropping the tokio runtime has closed the sockets that the successor needs to bind.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over.map_err(|error| Failure::running(format!("cannot hand over: {error}")))
 }
@@ -224,7 +228,7 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
         answer(format_args!("warning: `run` would end here: {obstacle}\n"))?;
     }
     if config.failure_mode == FailureMode::FailClosed {
-        // Not knowing them makes no configuration wrong.
+        // Ignore errors: failing to list the tunnels does not make the configuration invalid.
         let devices = runtime()?
             .block_on(other_tunnels(&config.tun_device))
             .unwrap_or_default();
@@ -281,7 +285,7 @@ fn reach(arguments: ReachArguments) -> Result<(), Failure> {
     }
 }
 
-/// Where a running member is asked.
+/// Returns the control socket path of the selected member.
 fn control_socket(which: &Which) -> Result<PathBuf, Failure> {
     match (&which.socket, &which.config) {
         (Some(socket), _) => Ok(socket.clone()),

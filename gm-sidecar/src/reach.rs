@@ -1,8 +1,9 @@
-//! Whether a host answers from where the member is.
+//! Tests whether a host is reachable from the member's network namespace.
 //!
-//! A member in a pod may not capture packets, so it looks at those that its own socket gets. No other traffic can be taken
-//! for an answer then. A filter on the socket leaves only what came by one device; what comes by the TUN device was
-//! encrypted. Whether anything went unencrypted besides, rules of the kernel count.
+//! A pod's member may not capture packets, so the test uses its own socket, which also rules out
+//! unrelated traffic. A socket filter accepts only packets from one device, and packets from the
+//! TUN device are known to have been encrypted. Temporary nftables counters detect any probe
+//! packets that passed in plaintext.
 
 mod watch;
 
@@ -18,51 +19,51 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use crate::guard::GuardError;
 use watch::Watch;
 
-/// What tells our datagrams from those of others.
+/// Payload that identifies our probe datagrams.
 const MARK: &[u8] = b"getvpn: are you there?";
-/// How long an answer is waited for before the question is repeated.
+/// Time to wait for a response before retransmitting the probe.
 const AGAIN: Duration = Duration::from_millis(200);
-/// Types of echo requests (RFC 792, RFC 4443 §4.1).
+/// ICMP and ICMPv6 echo request types (RFC 792, RFC 4443 §4.1).
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
 
-/// How a host is asked.
+/// Protocol of a reachability probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Means {
-    /// Connect; a refusal is an answer of the host's kernel too
+    /// Open a TCP connection; a refused connection also counts as a response
     #[default]
     Tcp,
-    /// Send datagrams; the host must ask back in the same way meanwhile
+    /// Send UDP datagrams; the host must run the same test at the same time
     Udp,
-    /// Send echo requests
+    /// Send ICMP echo requests
     Icmp,
 }
 
-/// Who is asked, and how.
+/// Target and parameters of a reachability probe.
 #[derive(Clone, Debug)]
 pub struct Question {
-    /// The host, and its port where there are ports.
+    /// Address to probe. The port is ignored for ICMP.
     pub target: SocketAddr,
     pub means: Means,
-    /// The port we ask from; 0 for any.
+    /// Local port, or 0 for an ephemeral port.
     pub source_port: u16,
-    /// The device that the answer must come by; any when absent.
+    /// Device on which the response must arrive, or `None` for any device.
     pub through: Option<String>,
-    /// How long an answer is waited for.
+    /// Maximum time to wait for a response.
     pub patience: Duration,
 }
 
-/// What became of a question that was watched.
+/// Result of a probe that also counted plaintext packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Outcome {
-    /// Why there was no answer; absent when one came.
+    /// Reason for the failure, or `None` if the host responded.
     pub error: Option<String>,
-    /// Packets of the question and of its answer that went past the device, unencrypted.
+    /// Number of probe and response packets that bypassed the device and so were unencrypted.
     pub clear: u64,
 }
 
-/// Asks, waits for the answer, and counts what of both goes past `device`.
-/// Fails when the kernel does not count; a missing answer is an outcome.
+/// Runs the probe and counts its packets that bypass `device`. Fails if the counters cannot be
+/// installed or read. A missing response is reported in the outcome.
 pub fn watched(question: &Question, device: &str) -> Result<Outcome, GuardError> {
     let watch = Watch::new(question, device)?;
     let error = reach(question).err();
@@ -70,7 +71,7 @@ pub fn watched(question: &Question, device: &str) -> Result<Outcome, GuardError>
     Ok(Outcome { error, clear })
 }
 
-/// Asks, and waits for the answer.
+/// Sends the probe and waits for a response.
 pub fn reach(question: &Question) -> Result<(), String> {
     let host = question.target.ip();
     let seconds = question.patience.as_secs();
@@ -96,7 +97,7 @@ fn ask(question: &Question) -> io::Result<()> {
     }
 }
 
-/// A socket at the port that we ask from.
+/// Opens the probe's socket and binds it to the source port, if one is set.
 fn socket(question: &Question) -> io::Result<Socket> {
     let (kind, protocol) = match (question.means, question.target) {
         (Means::Tcp, _) => (Type::STREAM, Protocol::TCP),
@@ -124,11 +125,11 @@ fn socket(question: &Question) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Has the socket drop everything that did not come by the device with this number.
+/// Attaches a filter that accepts only packets from the interface with index `device`.
 fn take_only_from(socket: &Socket, device: u32) -> io::Result<()> {
-    // Here filters find the number of a packet's device.
+    // BPF ancillary data offset of the packet's interface index.
     let number = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
-    // Codes have nine bits at most.
+    // The cast is lossless because opcodes have at most nine bits.
     let instruction = |code: u32, otherwise: u8, operand: u32| {
         SockFilter::new(code as u16, 0, otherwise, operand)
     };
@@ -141,7 +142,8 @@ fn take_only_from(socket: &Socket, device: u32) -> io::Result<()> {
 }
 
 fn connect(socket: &Socket, question: &Question) -> io::Result<()> {
-    // A connection that ends in good order would keep our port for a minute, and the next question may need it.
+    // Close with a reset. `TIME_WAIT` would hold the source port for a minute, and the next probe
+    // may need it.
     socket.set_linger(Some(Duration::ZERO))?;
     match socket.connect_timeout(&question.target.into(), question.patience) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
@@ -149,14 +151,14 @@ fn connect(socket: &Socket, question: &Question) -> io::Result<()> {
     }
 }
 
-/// An echo request; the kernel fills in identifier and checksum.
+/// Builds an ICMP echo request. The kernel fills in the identifier and checksum.
 fn echo(kind: u8) -> Vec<u8> {
     let mut message = vec![kind, 0, 0, 0, 0, 0, 0, 1];
     message.extend(MARK);
     message
 }
 
-/// Sends the message until one with our mark comes back.
+/// Retransmits `message` until a datagram ending in `PROBE_PAYLOAD` arrives or the probe times out.
 fn exchange(socket: Socket, question: &Question, message: &[u8]) -> io::Result<()> {
     socket.connect(&question.target.into())?;
     let socket = UdpSocket::from(socket);
@@ -172,7 +174,8 @@ fn exchange(socket: Socket, question: &Question, message: &[u8]) -> io::Result<(
         let length = or_nothing(socket.recv(&mut answer))?;
         let answer = answer.get(..length).unwrap_or_default();
         if answer.ends_with(MARK) {
-            // Whoever began later has not heard us yet, and hears nothing more when we are gone.
+            // Send a few more datagrams before exiting, because a peer that started later may not
+            // have received any yet.
             for _ in 0..3 {
                 or_nothing(socket.send(message))?;
             }
@@ -182,7 +185,8 @@ fn exchange(socket: Socket, question: &Question, message: &[u8]) -> io::Result<(
     Err(ErrorKind::TimedOut.into())
 }
 
-/// Takes silence for no error, and a refusal too: it says that nobody listened yet when the datagram before came.
+/// Maps timeouts, interruptions and `ConnectionRefused` to zero bytes. `ConnectionRefused` only
+/// means that the peer was not listening yet.
 fn or_nothing(result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Err(error)
@@ -240,7 +244,7 @@ mod tests {
 
     #[test]
     fn an_address_without_a_way_is_an_error_that_names_it() {
-        // A multicast address is never connected to.
+        // A TCP connection to a multicast address always fails.
         let target = "224.0.0.1:9".parse().expect("an address");
         let error = reach(&question(target, Means::Tcp)).expect_err("no answer");
         assert!(error.starts_with("224.0.0.1: "), "{error}");
@@ -248,7 +252,7 @@ mod tests {
 
     #[test]
     fn hosts_that_ask_each_other_by_udp_hear_each_other() {
-        // Below the ports that the kernel gives to other sockets, and not those of `keyserver`'s tests.
+        // These ports are below the ephemeral range and are not used by the `keyserver` tests.
         let [one, other] = [31_510, 31_511].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let ask = |source: SocketAddr, target: SocketAddr| {
             reach(&Question {

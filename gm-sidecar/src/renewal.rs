@@ -1,8 +1,8 @@
-//! New credentials for a member whose configuration stays as it is.
+//! Reloads a member's certificates and keys when their files change, so that renewal needs no
+//! restart.
 //!
-//! Its certificates and keys are read again whenever their files change, so that a renewal needs no restart. The
-//! registration in force goes on; the next one uses what is new. Where the configuration is a file, everything else in it takes
-//! effect at the next start.
+//! The current registration stays active, and the next registration uses the new credentials.
+//! Changes to the configuration file itself take effect only after a restart.
 
 use std::path::PathBuf;
 
@@ -13,16 +13,17 @@ use crate::config::{Config, GroupConfig};
 use crate::credentials;
 use crate::runner::Update;
 
-/// The credentials of a configuration, watched.
+/// Watcher for the credential files that a configuration references.
 pub struct Renewal {
     config: Config,
     watched: Watched,
-    /// What was wrong with the files at the last try, if they could not be used.
+    /// Error from the last reload, if it failed.
     refused: Option<String>,
 }
 
 impl Renewal {
-    /// Watches the files that `config` names. Make it before they are read, so that no change is missed.
+    /// Starts watching the credential files of `config`. Call this before reading the files, so
+    /// that no change is missed.
     pub fn new(config: &Config) -> Self {
         let files = config.groups.iter().flat_map(files);
         let files = files.map(|file| config.resolve(file)).collect();
@@ -33,7 +34,7 @@ impl Renewal {
         }
     }
 
-    /// Hands new credentials on whenever there are any, until nobody wants them.
+    /// Polls the files and sends reloaded credentials to `updates` until the channel closes.
     pub async fn follow(mut self, updates: mpsc::Sender<Update>) {
         loop {
             tokio::time::sleep(PERIOD).await;
@@ -45,8 +46,8 @@ impl Renewal {
         }
     }
 
-    /// The credentials, when the files changed or could not be used at the last try: the files of a pair may have been
-    /// written one after the other.
+    /// Reloads the credentials if the files changed or the last reload failed. A reload can fail
+    /// temporarily because a key and its certificate are written separately.
     pub(crate) fn renewed(&mut self) -> Option<Update> {
         if !self.watched.changed() && self.refused.is_none() {
             return None;
@@ -76,7 +77,7 @@ impl Renewal {
     }
 }
 
-/// Files with what a member proves itself with in a group.
+/// Returns the paths of a group's credential files.
 fn files(group: &GroupConfig) -> Vec<&PathBuf> {
     let authentication = &group.authentication;
     let mut files: Vec<&PathBuf> = authentication.pre_shared_key_file.iter().collect();
@@ -110,7 +111,7 @@ groups:
   authentication: { certificate: { chainFile: chain.pem, keyFile: member.key, trustFile: trust.pem } }
 "#;
 
-    /// A certificate for `key` as a renewal writes it: the whole file at once.
+    /// Issues a certificate for `key` and atomically replaces `chain.pem`, as a renewal would.
     fn certify(directory: &Path, key: &KeyPair) -> Vec<u8> {
         let parameters = CertificateParams::new(vec!["edge.wan.member.getvpn".to_owned()]);
         let certificate = parameters.expect("a name").self_signed(key).expect("made");

@@ -1,7 +1,8 @@
-//! The running member: one task that owns the state machine and moves its inputs and outputs.
+//! The member's event loop: one task that owns the state machine and performs its I/O.
 //!
-//! Order at start: firewall rules first, then files, sockets, fewer privileges, device, registration. A failure at any point
-//! leaves the firewall rules active.
+//! At startup the member installs the firewall rules, reads its files, opens sockets, drops
+//! privileges, creates the TUN device and registers, in that order. A failure at any step leaves
+//! the firewall rules active.
 
 mod drops;
 mod enforcement;
@@ -42,50 +43,51 @@ pub use handover::{Handover, Inheritance};
 pub(crate) use start::close_with;
 pub use start::{RunError, close, close_despite, run};
 
-/// Ticks for which the packet path encrypts what is left in it when flows go unencrypted from now on: one whole tick.
+/// Number of ticks for which the data path keeps encrypting queued packets after their flows switch
+/// to plaintext. Two ticks guarantee one full tick interval.
 const TICKS_TO_LEAVE: u8 = 2;
 
-/// How long changes are gathered for the kernel while everything is held back, as at the start of a member of many groups:
-/// each change concerns the rules of all of them.
+/// How long kernel updates are batched while the firewall blocks all traffic, such as when a member
+/// of many groups starts. Each update rewrites the rules of all groups.
 const GATHERED: Duration = Duration::from_secs(1);
 
-/// How long leaving the group may take at the end.
+/// Timeout for leaving the groups at shutdown.
 const LEAVE_LIMIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub struct RunOptions {
-    /// Remove the firewall rules at an orderly end.
+    /// Whether to remove the firewall rules on a clean shutdown.
     pub remove_guard: bool,
     /// See [`GroupMember::open_until`].
     pub open_until: Option<Instant>,
-    /// What the process before this one shares, which still carries the packets.
+    /// State received from the previous process, which is still handling packets.
     pub inheritance: Option<Inheritance>,
-    /// Where the process after this one is found at the end, if that is the reason for it.
+    /// Channel that yields the successor's connection if the shutdown is for a handover.
     pub successor: Option<oneshot::Receiver<UnixStream>>,
 }
 
-/// A configuration for a member that runs, with its files read.
+/// A new configuration for a running member, with its credentials loaded.
 pub struct Update {
     pub config: Config,
-    /// What it says about each group.
+    /// Settings and credentials for each group.
     pub settings: Vec<GroupSettings>,
-    /// Numbers of the groups that were made again since the configuration before.
+    /// IDs of the groups that were deleted and recreated since the previous configuration.
     pub made_anew: Vec<u32>,
 }
 
-/// What connects a running member with whoever configures it.
+/// Channels and shared state that connect a running member to its configuration source.
 pub struct Inputs {
-    /// Where configurations come from.
+    /// Receiver for configuration updates.
     pub updates: mpsc::Receiver<Update>,
-    /// Where the member's state goes.
+    /// Shared slot in which the runner publishes its status report.
     pub latest: LatestReport,
-    /// The operator's address, whose responses must pass the firewall rules. Only a pod has one.
+    /// The operator's address, from which the firewall must accept responses. `None` outside pods.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
-    /// The tables that the operator's feed changes.
+    /// The roster and Service tables, which the operator's feed updates.
     pub tables: Tables,
 }
 
-/// Everything a running member has.
+/// State of a running member.
 struct Runner {
     config: Config,
     member: GroupMember,
@@ -93,17 +95,19 @@ struct Runner {
     network: Network,
     enforcement: Enforcement,
     tables: Tables,
-    /// Whether the kernel's NetworkPolicies differ from the configuration.
+    /// Whether the installed NetworkPolicy rules differ from the configuration.
     policies_outdated: bool,
     news: KernelNews,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,
     journal: Journal,
-    /// Protected interfaces that carry no multicast.
+    /// Protected interfaces that do not support multicast.
     without_multicast: Vec<String>,
-    /// How long packets that were on their way into the packet path when it was left are still encrypted, in ticks.
+    /// Remaining ticks for which queued packets are still encrypted after their flows switched to
+    /// plaintext.
     ticks_to_leave: u8,
-    /// When the kernel is to follow what the state machine changed; `None` when it has.
+    /// Time at which pending state machine changes are applied to the kernel. `None` if nothing is
+    /// pending.
     enforce_at: Option<Instant>,
     health: Health,
     latest: LatestReport,
@@ -120,7 +124,8 @@ impl Runner {
         mut shutdown: Shutdown,
     ) -> Result<(), NetworkError> {
         let mut signs = Signs::open();
-        // What is closed is led into the device before anybody could take the firewall rules away.
+        // Install the fail-close routes right away, in case another process removes the firewall
+        // rules.
         self.look_at_network().await;
         let mut ticks: u64 = 0;
         let mut ticker = tokio::time::interval(TICK);
@@ -195,13 +200,13 @@ impl Runner {
                         count += 1;
                     }
                 }
-                // The administrator may have gone; the request is carried out all the same.
+                // Ignore a disconnected client. The re-registration proceeds regardless.
                 let _ = answer.send(count);
             }
         }
     }
 
-    /// Carries out everything the state machine wants, until it wants nothing more.
+    /// Processes the state machine's outputs until none are left.
     async fn move_outputs(&mut self) {
         loop {
             self.move_events().await;
@@ -228,7 +233,7 @@ impl Runner {
         }
     }
 
-    /// Says whether the state machine may want more.
+    /// Sends all pending datagrams. Returns whether the state machine may have more output.
     async fn move_datagrams(&mut self) -> bool {
         let mut sent = false;
         while let Some(transmit) = self.member.poll_transmit() {
@@ -262,7 +267,8 @@ impl Runner {
         }
     }
 
-    /// Says when the kernel is to follow a change. New keys do not wait for it: others may use them already.
+    /// Schedules a kernel update for a state change. New keys are installed without delay, because
+    /// other members may already use them.
     fn follow_change(&mut self) {
         let now = clock::now();
         if self.enforcement.holds_back(&self.member.traffic_plan()) {
@@ -273,20 +279,21 @@ impl Runner {
         }
     }
 
-    /// Brings packet path and kernel in line with the state machine.
+    /// Applies the state machine's policy and keys to the data path, the routes and the firewall.
     async fn enforce(&mut self) {
         let mut plan = self.member.traffic_plan();
         let rekey_groups = self.join_rekey_groups();
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
         if !self.tables.prepare(&plan, control_ports) {
-            // Without its roster, a rule between members would match nothing.
+            // Fail closed and retry: without its roster, a member-to-member rule would match
+            // nothing.
             plan.closed = true;
             self.enforce_at = Some(clock::now() + GATHERED);
         }
-        // What is to be encrypted from now on is led to the packet path once that can do it, and unencrypted packets are
-        // stopped last; what may go unencrypted from now on is let pass first, and leaves the packet path last. So no packet
-        // meets a part that does not want it any more, or not yet.
+        // Order the updates so that no packet is dropped in between. To start encrypting a flow,
+        // update the data path, then the routes, then the firewall. To switch a flow to plaintext,
+        // use the reverse order.
         let loosens = self.enforcement.loosens(&plan);
         let guard_first = plan.closed || loosens;
         if guard_first {
@@ -295,7 +302,7 @@ impl Runner {
         if loosens {
             self.enforcement.set_routes(&plan, &mut self.network).await;
         }
-        // What was led into the device before the routes changed is still encrypted for a moment.
+        // Briefly keep encrypting packets that entered the TUN device before the routes changed.
         self.ticks_to_leave = if loosens && !plan.closed {
             TICKS_TO_LEAVE
         } else {
@@ -312,11 +319,13 @@ impl Runner {
         self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.judge_groups("activation", waiting, Membership::awaits_activation);
-        // Its keys may receive to their end, but nobody sends with them any more.
+        // An excluded member is not ready. Its keys stay valid for receiving until they expire, but
+        // no member sends with them.
         self.judge_groups("membership", "excluded from group", Membership::is_excluded);
     }
 
-    /// Is not ready while something is `wrong` with any group.
+    /// Sets the readiness blocker `blocker` if any group matches the predicate, and clears it
+    /// otherwise.
     fn judge_groups(&self, what: &'static str, words: &str, wrong: impl Fn(&Membership) -> bool) {
         let groups = self.member.memberships().iter();
         let wrong: Vec<String> = groups
@@ -331,7 +340,7 @@ impl Runner {
         }
     }
 
-    /// Joins the multicast addresses on which rekeys arrive, and answers them.
+    /// Joins the multicast rekey groups and returns their addresses.
     fn join_rekey_groups(&mut self) -> Vec<SocketAddr> {
         let memberships = self.member.memberships().iter();
         let wanted = memberships.filter_map(|membership| {
@@ -345,7 +354,7 @@ impl Runner {
         groups.iter().map(|group| group.address).collect()
     }
 
-    /// Gives the packet path what the state machine wants.
+    /// Installs the state machine's current SAs and policy in the data path.
     fn install_data_plane(&self) {
         let mut data_plane = self.member.data_plane();
         if self.ticks_to_leave > 0 {
@@ -364,7 +373,8 @@ impl Runner {
         runtime::memory::erase_stack();
     }
 
-    /// Leaves the groups and takes down everything but the firewall rules.
+    /// Leaves the groups and stops the data path. Keeps the firewall rules unless `remove_firewall`
+    /// is set.
     async fn end(mut self, remove_guard: bool) -> Result<(), RunError> {
         let now = clock::now();
         let mut leaving = false;
@@ -395,7 +405,7 @@ impl Runner {
         } else {
             tracing::info!("the firewall rules stay active; `gm-sidecar cleanup` removes them");
         }
-        // The socket file is ours; a dead one would only be replaced at the next start.
+        // Ignore failure: the next start replaces a stale socket file.
         let _ = std::fs::remove_file(self.config.control_socket());
         Ok(())
     }

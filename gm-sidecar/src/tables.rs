@@ -1,4 +1,5 @@
-//! The kernel's tables for the roster and for Services. They follow the operator's feed, or a configuration that lists Services.
+//! The nftables tables for the roster and for Services, kept in sync with the operator's feed or
+//! with the Services in the configuration.
 
 mod connections;
 mod flows;
@@ -32,17 +33,17 @@ use services::ServiceTable;
 
 /// The readiness blocker for tables that could not be written.
 const TABLES: &str = "services";
-/// The readiness blocker for a pod that other members may not know yet.
+/// The readiness blocker for a pod that may not be on the other members' rosters yet.
 const ROSTER: &str = "roster";
 
-/// Removes the tables of `member`, if there are any.
+/// Removes the roster and Service tables of `member`, if there are any.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &services::name(member))?;
     remove_table(TableFamily::Inet, &roster::name(member))?;
     open_connections::release(member)
 }
 
-/// The tables of one member. The runner and the subscriptions to the feed share them.
+/// A member's roster and Service tables, shared by the runner and the feed subscriptions.
 #[derive(Clone, Default)]
 pub struct Tables {
     state: Arc<Mutex<State>>,
@@ -50,12 +51,12 @@ pub struct Tables {
     changed: Arc<Notify>,
 }
 
-/// The pod of a member.
+/// Identity and join state of a member's pod.
 #[derive(Default)]
 pub(crate) struct Pod {
     /// `NAMESPACE/NAME`. Session affinity hashes it to spread the clients over the endpoints.
     pub(crate) name: String,
-    /// The UID, if an agent runs the member.
+    /// The pod's UID, if the node agent runs the member.
     pub(crate) uid_on_node: Option<String>,
     /// Whether the pod has been running without a member until now.
     pub(crate) is_joining: bool,
@@ -65,18 +66,19 @@ pub(crate) struct Pod {
 struct State {
     pod: Pod,
     monitor: Monitor,
-    /// `None` if the member has no feed.
+    /// Feed settings, or `None` if the member has no feed.
     settings: Option<Settings>,
     replicas: BTreeMap<u32, Replica>,
-    /// The Services of the configuration.
+    /// Services listed in the configuration.
     configured: Items,
-    /// The groups that have a rule between members.
+    /// IDs of the groups that have a member-to-member rule and therefore need a roster.
     active: BTreeSet<u32>,
-    /// Whether hellos and probes would be encrypted.
+    /// Whether hellos and probes may be sent, which requires that they would be encrypted.
     can_send: bool,
-    /// The size of probes, with their IP header.
+    /// Size of a probe packet in bytes, including the IP header.
     mtu: usize,
-    /// `None` until the member starts. Before that, another process may own the tables.
+    /// State of the installed tables. `None` until the member starts, because another process may
+    /// still own them.
     kernel: Option<Kernel>,
 }
 
@@ -103,7 +105,7 @@ impl Tables {
         lock(&self.state)
     }
 
-    /// Changes the state and writes the `Changes` that result to the kernel.
+    /// Applies `change` to the state and writes the resulting `Changes` to the kernel.
     fn modify(&self, change: impl FnOnce(&mut State) -> Changes) -> Result<(), GuardError> {
         let mut state = self.state();
         let changes = change(&mut state);
@@ -156,12 +158,12 @@ impl Tables {
         self.wait(|state| state.unsynchronized().is_none()).await;
     }
 
-    /// Waits until the member has started and the kernel follows the feed.
+    /// Waits until the member has started and feed updates are being written to the kernel.
     pub(crate) async fn started(&self) {
         self.wait(|state| state.kernel.is_some()).await;
     }
 
-    /// Applies a message of the feed of a group. Returns whether it must be acknowledged.
+    /// Applies a message from a group's feed. Returns whether the message must be acknowledged.
     pub(crate) fn handle(&self, group_id: u32, response: Response) -> Result<bool, GuardError> {
         let mut needs_ack = false;
         self.modify(|state| {
@@ -176,7 +178,7 @@ impl Tables {
         Ok(needs_ack)
     }
 
-    /// Returns whether all members of a group have confirmed that they know this pod.
+    /// Returns whether all members of a group have confirmed that this pod is on their roster.
     pub(crate) fn is_confirmed(&self, group_id: u32) -> bool {
         let state = self.state();
         state
@@ -185,11 +187,12 @@ impl Tables {
             .is_some_and(Replica::is_confirmed)
     }
 
-    /// Takes over the kernel's tables.
+    /// Takes ownership of the nftables tables and writes the current state to them.
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), GuardError> {
         let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
         self.modify(|state| {
-            // The rules of the previous process use its table until there is a plan.
+            // Keep an existing roster table up to date, because the previous process's rules depend
+            // on it until a new plan is installed.
             if roster.exists() {
                 state.active = state.replicas.keys().copied().collect();
             }
@@ -211,7 +214,7 @@ impl Tables {
         })
     }
 
-    /// Takes over the Services of a new configuration, unless they come from the feed.
+    /// Applies the Services in a new configuration, unless Services come from the feed.
     pub(crate) fn configure(&self, config: &Config) {
         if self.state().settings.is_none() {
             // `verify` retries after an error.
@@ -222,7 +225,8 @@ impl Tables {
         }
     }
 
-    /// Installs the rosters that `plan` needs. Returns `false` if that is not possible: the member must then stay closed.
+    /// Installs the rosters that `plan` needs. Returns `false` on failure, in which case the member
+    /// must fail closed.
     pub(crate) fn prepare(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         if groups.is_empty() {
@@ -231,7 +235,7 @@ impl Tables {
         let _ = self.modify(|state| {
             let is_new = !groups.is_subset(&state.active);
             state.active.extend(&groups);
-            // The routes for a new roster come later.
+            // Pause hellos and probes until the routes for the new roster are installed.
             state.can_send &= !is_new;
             if let Some(kernel) = &mut state.kernel {
                 let rules = Some(Rules {
@@ -260,7 +264,8 @@ impl Tables {
             && state.kernel.as_ref().is_some_and(|it| it.roster.is_current)
     }
 
-    /// Removes the rosters that `plan` does not need, after it has taken effect. `mtu` is that of the TUN device.
+    /// Removes the rosters that `plan` does not need. Call this after `plan` has taken effect.
+    /// `mtu` is the TUN device's MTU.
     pub(crate) fn finish(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         // `verify` retries after an error.
@@ -307,7 +312,7 @@ impl State {
         groups.any(|it| it.group_id == group_id)
     }
 
-    /// Forgets groups that the pod has left. A roster stays for as long as a rule uses it.
+    /// Removes the replicas of groups that the pod has left, unless a rule still uses their roster.
     fn remove_unused(&mut self) {
         let mut replicas = std::mem::take(&mut self.replicas);
         replicas.retain(|id, _| self.follows(*id) || self.active.contains(id));
@@ -378,7 +383,8 @@ impl State {
         if !active.is_empty() || sources.iter().any(|it| !it.ports.is_empty()) {
             kernel.track_connections();
         }
-        // The roster comes first, so that no Service leads to a member that is not on it yet.
+        // Update the roster first, so that no Service is translated to a member that is not on the
+        // roster yet.
         let roster = kernel.roster.update(&mut kernel.writer, &active, changes);
         let services = kernel
             .services

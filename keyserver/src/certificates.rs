@@ -1,4 +1,4 @@
-//! When the certificates in use end, and what those of others are for.
+//! Reads the expiry time and extended key usage of X.509 certificates.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -6,16 +6,19 @@ use std::time::{Duration, Instant};
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Dates of a certificate, in seconds of UNIX time.
+/// Renewal and expiry times of a certificate, in seconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dates {
-    /// When it is to be renewed.
+    /// Time at which the certificate is due for renewal.
     pub renewal: i64,
     pub end: i64,
 }
 
-/// Dates of the first certificate in `path`, which is renewed `renew_before` seconds before its end, or after half of its
-/// life if that is later; `None` when it cannot be read.
+/// Reads the renewal and expiry times of the first certificate in `path`, or returns `None` if it
+/// is unreadable.
+///
+/// Renewal is due `renew_before` seconds before expiry, but not before half of the lifetime has
+/// passed.
 pub fn dates(path: &Path, renew_before: u64) -> Option<Dates> {
     let chain = runtime::pem::read_certificates(path).ok()?;
     let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;
@@ -29,8 +32,11 @@ pub fn dates(path: &Path, renew_before: u64) -> Option<Dates> {
     })
 }
 
-/// When the certificate ends that a peer proved itself with, the first of `chain`. One that cannot be read says nothing
-/// about its end; an absent one has ended. Others in the chain do not count: a peer may send some that nobody needs.
+/// Returns when the peer's leaf certificate (the first in `chain`) expires.
+///
+/// A missing certificate counts as expired, and an unparsable one as valid for
+/// `MAX_REMAINING_VALIDITY`. The rest of the chain is ignored because a peer may send unneeded
+/// certificates.
 pub fn end_of_peer(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     let now = runtime::clock::now();
     let Some(own) = chain.and_then(<[_]>::first) else {
@@ -45,8 +51,11 @@ pub fn end_of_peer(chain: Option<&[CertificateDer<'_>]>) -> Instant {
     now + end.map_or(LONGEST, left).min(LONGEST)
 }
 
-/// Whether a peer proved itself with a certificate for servers, the first of `chain`. Every key server is one. The same
-/// authority issues those of administrators, which are for clients alone (RFC 5280 §4.2.1.12).
+/// Returns whether the peer's leaf certificate allows the `serverAuth` extended key usage
+/// (RFC 5280 §4.2.1.12).
+///
+/// This distinguishes key servers from administrators, whose client-only certificates come from the
+/// same CA.
 pub fn is_of_a_server(chain: Option<&[CertificateDer<'_>]>) -> bool {
     let own = chain.and_then(<[_]>::first);
     let Some(Ok((_, certificate))) = own.map(|own| X509Certificate::from_der(own)) else {
@@ -54,19 +63,19 @@ pub fn is_of_a_server(chain: Option<&[CertificateDer<'_>]>) -> bool {
     };
     match certificate.extended_key_usage() {
         Ok(Some(usage)) => usage.value.server_auth,
-        // Without the extension a certificate is for everything.
+        // A certificate without the extended key usage extension is valid for any purpose.
         Ok(None) => true,
         Err(_) => false,
     }
 }
 
-/// The name in `host:port` that a certificate must be for.
+/// Returns the host part of `host:port`, which is the name to verify the certificate against.
 pub(crate) fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Longest time from now that is counted with: ten years.
+/// Upper limit applied to a peer certificate's remaining validity: ten years.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 #[cfg(test)]

@@ -12,20 +12,21 @@ pub struct Arguments {
     /// Configuration file (YAML)
     #[arg(long, env = "GETVPN_CONFIG", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
-    /// How to log.
+    /// Logging options.
     #[command(flatten)]
     pub log: LogArguments,
-    /// What to do; `run` when not given
+    /// Subcommand to execute; defaults to `run`
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
-/// What to do.
+/// Subcommands of the key server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
 pub enum Command {
-    /// Serve members and work with the other key servers (default)
+    /// Run the key server (default)
     Run,
-    /// Check the configuration, its files and certificates, and change nothing
+    /// Validate the configuration and the files and certificates it references, without changing
+    /// anything
     Check,
 }
 

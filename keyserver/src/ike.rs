@@ -1,4 +1,4 @@
-//! Credentials of the registration protocol, from files.
+//! Loads the IKE credentials for member registration from files.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use crate::config::{self, CertificateFiles, Config, ConfigError};
 
-/// Why credentials cannot be used. Each message names the field and the file.
+/// An error loading IKE credentials. Each message names the field and the file.
 #[derive(Debug, thiserror::Error)]
 pub enum IkeError {
     #[error("authentication.preSharedKeysFile: {0}")]
@@ -30,7 +30,7 @@ pub enum IkeError {
     Identity {
         field: &'static str,
         identity: String,
-        /// Why, and what to do.
+        /// Description of the problem and its remedy.
         what: &'static str,
     },
     #[error("authentication.certificate.{field}: {}: {cause}", path.display())]
@@ -41,32 +41,32 @@ pub enum IkeError {
     },
 }
 
-/// What registrations are proven with.
+/// Credentials for authenticating G-IKEv2 and GDOI registrations.
 pub struct Credentials {
-    /// Who this key server is to members, and how they prove who they are.
+    /// The key server's identity and authentication credentials for G-IKEv2.
     pub members: responder::Credentials,
-    /// The same for members that speak GDOI.
+    /// Credentials for members that use GDOI.
     pub routers: Routers,
 }
 
-/// What registrations by GDOI are proven with; by default nothing.
+/// Credentials for authenticating GDOI registrations. Empty by default.
 #[derive(Default)]
 pub struct Routers {
-    /// Found by the members' addresses.
+    /// Pre-shared keys, looked up by the member's IP address.
     keys: Arc<KeyTable>,
     /// The certificate, if it has an RSA key.
     certificate: Option<gdoi::phase1::Credentials>,
 }
 
 impl Routers {
-    /// Lets `core` serve GDOI with these from now on.
+    /// Enables GDOI on `core` with these credentials.
     pub fn hand_to(self, core: &mut KeyServer) {
         core.serve_gdoi(Box::new(SharedTable(self.keys)));
         core.set_gdoi_certificate(self.certificate);
     }
 }
 
-/// Reads the files of `config`.
+/// Loads the credentials from the files that `config` references.
 pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
     let authentication = &config.authentication;
     let path = authentication.pre_shared_keys_file.as_deref();
@@ -81,7 +81,7 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
     {
         return Err(unusable("chainFile", &files.chain_file, error));
     }
-    // GDOI has no use for other keys than RSA.
+    // GDOI supports only RSA keys, so ignore a certificate with any other key type.
     let for_routers = certificate.as_ref().zip(key).and_then(|(own, key)| {
         gdoi::phase1::Credentials::new(identity.clone(), own, key.as_bytes()).ok()
     });
@@ -98,9 +98,11 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
     })
 }
 
-/// Looks for what keeps members from accepting the certificate of this key server at `unix_time` (seconds). Gives what only
-/// may, or matters to some members, one sentence each.
-/// Errors: [`IkeError`] when no member would accept it, and none has a pre-shared key.
+/// Checks whether members would accept this key server's certificate at `unix_time` (seconds).
+///
+/// Returns one warning for each problem that is uncertain or affects only some members. Fails with
+/// [`IkeError`] if the certificate is outside its validity period, or if it cannot authenticate the
+/// configured identity and there are no pre-shared keys.
 pub fn doubts(
     config: &Config,
     credentials: &responder::Credentials,
@@ -189,7 +191,7 @@ fn identification(identity: &IdentityPattern) -> Result<Identification, &'static
     }
 }
 
-/// The credentials in `files`, and their private key in DER.
+/// Loads the certificate credentials from `files`. Also returns the DER-encoded private key.
 fn from_files(files: &CertificateFiles) -> Result<(CertificateCredentials, Secret), IkeError> {
     let chain = read_chain("chainFile", &files.chain_file)?;
     let refuse_key = |error: &dyn Display| unusable("keyFile", &files.key_file, error);
@@ -227,7 +229,8 @@ fn unusable(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
 #[derive(Default)]
 struct KeyTable {
     keys: BTreeMap<Identification, Secret>,
-    /// Keys that several hosts share, by pattern of their names. A host with a key of its own has no other.
+    /// Keys shared by several hosts, indexed by FQDN pattern. A key for the exact host name takes
+    /// precedence.
     shared: BTreeMap<IdentityPattern, Secret>,
 }
 
@@ -273,7 +276,7 @@ impl KeyTable {
     }
 }
 
-/// The same table for both protocols.
+/// Pre-shared key table used by both G-IKEv2 and GDOI.
 struct SharedTable(Arc<KeyTable>);
 
 impl PreSharedKeys for SharedTable {

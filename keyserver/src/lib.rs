@@ -1,9 +1,9 @@
-//! The process around `keyserver-core`: sockets, consensus, storage, admin endpoint, metrics.
+//! The key server process: sockets, Raft consensus, storage, admin API and metrics.
 //!
-//! This crate acts; what to do is decided in `keyserver-core`, which has no input or output, clock
-//! or randomness of its own.
+//! This crate performs the I/O. The decision logic is in `keyserver-core`, which has no I/O, clock
+//! or source of randomness.
 
-// `println!` panics when its reader has gone; see `runtime::standard_output`.
+// `println!` panics on a broken pipe. Use `runtime::standard_output` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod admin;

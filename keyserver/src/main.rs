@@ -1,6 +1,7 @@
-//! The key server program.
+//! Entry point of the key server binary.
 
-/// Replicated state with its keys passes through many buffers.
+/// Allocator that zeroizes freed memory, because the keys in the replicated state pass through many
+/// buffers.
 #[global_allocator]
 static MEMORY: runtime::memory::Erasing = runtime::memory::Erasing;
 

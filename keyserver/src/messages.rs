@@ -1,11 +1,11 @@
-//! The events that a key server tells of.
+//! Catalog of the key server's log messages.
 
 use gikev2::responder::RejectReason;
 use keyserver_core::audit::AuditEvent;
 use runtime::message::Message;
 use runtime::message::Severity::{Debug, Error, Info, Warning};
 
-/// The message by which an event of the core is told.
+/// Returns the log message for an audit event from `keyserver-core`.
 pub(crate) fn of(event: &AuditEvent) -> &'static Message {
     match event {
         AuditEvent::Registered { .. } => &REGISTERED,

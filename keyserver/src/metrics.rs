@@ -1,4 +1,5 @@
-//! What a key server tells Prometheus. Labels come from closed lists, and are names of groups and key servers.
+//! Prometheus metrics of the key server. Label values are either fixed strings or names of groups
+//! and key servers.
 
 mod labels;
 
@@ -25,7 +26,8 @@ pub use labels::{
 use crate::messages;
 use crate::raft::transport::Exchanged;
 
-/// All figures of one key server; clones share them. [`Self::new`] says what each is. Moments are in seconds of UNIX time.
+/// The metrics of one key server. Clones share the same values. See [`Self::new`] for the help text
+/// of each metric. Timestamps are in seconds since the Unix epoch.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     pub primary: Gauge,
@@ -55,7 +57,7 @@ pub struct Metrics {
     pub certificate_renewal: Family<UseLabel, Gauge>,
 }
 
-/// Makes figures that are published.
+/// Helper that creates metrics and adds them to a registry.
 struct Figures(Registry);
 
 impl Figures {
@@ -69,13 +71,13 @@ impl Figures {
     }
 }
 
-/// A count as gauges and traces take it.
+/// Converts a count to the `i64` that gauges and trace fields use, saturating at `i64::MAX`.
 pub(crate) fn figure(count: impl TryInto<i64>) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }
 
 impl Metrics {
-    /// Makes the figures and the registry that publishes them under `getvpn_`.
+    /// Creates the metrics and a registry that exports them with the prefix `getvpn_`.
     pub fn new() -> (Self, Arc<Registry>) {
         let seconds: fn() -> Histogram = || Histogram::new(exponential_buckets(0.001, 2.0, 16));
         let mut figures = Figures(Registry::with_prefix("getvpn"));
@@ -115,7 +117,8 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         (metrics, Arc::new(registry))
     }
 
-    /// Nobody sees the first event of a figure that begins with it.
+    /// Initializes every labelled series to zero. Prometheus cannot detect the first increment of a
+    /// series that did not exist before.
     fn begin_with_zeros(&self) {
         for result in RekeyResult::LABELS {
             drop(self.rekeys.get_or_create(&ResultLabel { result }));
@@ -136,7 +139,8 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         self.rekeys.get_or_create(&ResultLabel { result }).inc();
     }
 
-    /// Takes over how many voting key servers the primary reaches, and does not; `None` where nobody knows.
+    /// Records the numbers of voters that are reachable and unreachable from the primary. `None`
+    /// means unknown and clears the metric.
     pub fn observe_voters(&self, voters: Option<(usize, usize)>) {
         self.voters.clear();
         let Some((reachable, unreachable)) = voters else {
@@ -148,8 +152,8 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         }
     }
 
-    /// Takes over what was exchanged with each of the other key servers, by its name. Nothing is cleared: whoever reads a
-    /// counter in between would take it for one that began again.
+    /// Updates the per-peer message and byte counters. The series are never cleared, because a
+    /// concurrent scrape would see a counter reset.
     pub fn observe_peers(&self, peers: &[(String, Exchanged)]) {
         for (peer, it) in peers {
             for (figure, direction, count) in [
@@ -168,9 +172,9 @@ certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When 
         }
     }
 
-    /// Takes the figures of all groups over from their status.
+    /// Updates the per-group metrics from the status of each group.
     ///
-    /// `unix_seconds` is the present wall-clock time.
+    /// `unix_seconds` is the current wall-clock time.
     pub fn observe_groups(&self, groups: &[GroupStatus], unix_seconds: f64) {
         self.group_info.clear();
         self.members_capacity.clear();

@@ -7,17 +7,17 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 
-/// How datagrams to a multicast address leave.
+/// Outgoing interface and TTL for multicast datagrams.
 #[derive(Clone, Copy, Debug)]
 pub struct Route<'a> {
     /// IP time to live or hop limit.
     pub hop_limit: u8,
-    /// Name of the interface; absent for the one that has the sender's address.
+    /// Name of the outgoing interface. `None` selects the interface that has the source address.
     pub interface: Option<&'a str>,
 }
 
-/// Makes multicast from `socket`, which is bound to `local`, leave by `route`.
-/// Fails when the kernel refuses an option, or there is no such interface with an address of this IP version.
+/// Sets the multicast interface and TTL on `socket`, which is bound to `local`. Fails if the kernel
+/// rejects a socket option, or if no matching interface has an address of the same IP version.
 pub(crate) fn prepare(socket: &UdpSocket, local: IpAddr, route: Route<'_>) -> io::Result<()> {
     let socket = SockRef::from(socket);
     let hop_limit = u32::from(route.hop_limit);
@@ -48,7 +48,8 @@ pub(crate) fn prepare(socket: &UdpSocket, local: IpAddr, route: Route<'_>) -> io
     }
 }
 
-/// What `choose` takes of the addresses of this host's interfaces.
+/// Returns the first value that `choose` yields for this host's interface addresses.
+/// `name_or_address` is used only in the error message.
 fn find<T>(wanted: &str, choose: impl FnMut(InterfaceAddress) -> Option<T>) -> io::Result<T> {
     getifaddrs()?.find_map(choose).ok_or_else(|| {
         io::Error::new(

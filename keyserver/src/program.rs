@@ -1,4 +1,4 @@
-//! The program: arguments in, exit code out.
+//! Parses the command line, runs the subcommand and maps its result to an exit code.
 
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
@@ -9,20 +9,21 @@ use runtime::{exit, standard_output};
 use crate::cli::{Arguments, Command};
 use crate::process::{self, ProcessError, Stop};
 
-/// Where the lines about requests of administrators come from.
+/// Log target of the admin API's audit trail.
 const TRAIL: &str = "keyserver::admin::trail";
 
-/// Runs it with the arguments of this process.
+/// Runs the key server with the arguments of this process.
 ///
-/// It is here and not in the binary so that what it calls is compiled once, with the library.
+/// This function is in the library rather than the binary so that the code it calls is compiled
+/// only once.
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
-    // The consensus library repeats every failed heartbeat; what it means is said here once. Its
-    // own notes are there for who asks for them by name.
+    // openraft logs every failed heartbeat, whereas this crate reports an outage once. Limit
+    // openraft to errors unless the log filter configures it explicitly.
     if !arguments.log.log.contains("openraft") {
         arguments.log.log.push_str(",openraft=error");
     }
-    // Who changed what is to be known whatever else is logged.
+    // Enable the audit trail unless the log filter configures it explicitly.
     if !arguments.log.log.contains(TRAIL) {
         arguments.log.log.push_str(&format!(",{TRAIL}=info"));
     }
@@ -78,7 +79,7 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
     }
 }
 
-/// Replaces this process by a new one with the same ID and arguments. Returns only on failure.
+/// Re-executes the current binary with the same PID and arguments. Returns only on failure.
 fn restart() -> std::io::Error {
     let mut arguments = std::env::args_os();
     match std::env::current_exe() {

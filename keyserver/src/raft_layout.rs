@@ -1,7 +1,8 @@
-//! The layout of Raft's data on the disk and between key servers.
+//! Storage and wire encoding of openraft's types.
 //!
-//! The consensus library is built without `serde`, so a new release of it cannot change what is stored or sent. Records are
-//! postcard, which knows fields and variants by their order: a change here is a new store format and a new frame version.
+//! openraft is built without `serde`, so upgrading it cannot change what is stored or sent. Records
+//! use postcard, which identifies fields and variants by position. Any change here requires a new
+//! store format and a new frame version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +20,12 @@ use crate::raft_types::{
     SnapshotMeta, StoredMembership, Types, Vote,
 };
 
-/// A record's octets do not have the expected layout.
+/// An error decoding a Raft record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record of another layout: {0}")]
 pub(crate) struct LayoutError(String);
 
-/// A type of the consensus library, and the record of ours that stands for it.
+/// Conversion between an openraft type and its stable, serializable record.
 pub(crate) trait Layout: Sized {
     type Record: Serialize + DeserializeOwned;
 
@@ -44,7 +45,8 @@ pub(crate) fn parse<T: Layout>(octets: &[u8]) -> Result<T, LayoutError> {
     }
 }
 
-/// With [`deserialize`], for `#[serde(with = "raft_layout")]`.
+/// Serializes an openraft type as its record. Used with [`deserialize`] in
+/// `#[serde(with = "raft_layout")]`.
 pub(crate) fn serialize<S: Serializer>(value: &impl Layout, to: S) -> Result<S::Ok, S::Error> {
     value.record().serialize(to)
 }
@@ -53,11 +55,11 @@ pub(crate) fn deserialize<'de, T: Layout, D: Deserializer<'de>>(from: D) -> Resu
     T::restore(T::Record::deserialize(from)?).map_err(D::Error::custom)
 }
 
-/// Term, leader and index.
+/// A serialized log ID: term, leader ID and index.
 type Position = (u64, NodeId, u64);
-/// Term, candidate, and whether a quorum granted it.
+/// A serialized vote: term, candidate ID and whether a quorum granted the vote.
 type VoteRecord = (u64, NodeId, bool);
-/// Sets of voters, and all nodes.
+/// A serialized membership: the voter sets and all nodes.
 type MembershipRecord = (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, KeyServerNode>);
 
 #[derive(Serialize, Deserialize)]
@@ -75,7 +77,7 @@ pub(crate) enum AppendedRecord {
     HigherVote(VoteRecord),
 }
 
-/// Why leadership was not taken over: what was expected, and what is.
+/// A serialized leadership transfer error. Each variant holds the expected and the actual value.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum NotTransferredRecord {
     VoteChanged(VoteRecord, VoteRecord),

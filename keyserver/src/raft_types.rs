@@ -1,7 +1,7 @@
-//! The types openraft is instantiated with.
+//! openraft's type configuration.
 //!
-//! Raft sees commands and outcomes as opaque octets: what they mean is decided by
-//! `keyserver-core`. Their textual forms show only a length, because they carry keys.
+//! Raft treats commands and outcomes as opaque bytes that only `keyserver-core` interprets. Their
+//! `Debug` and `Display` output shows only the length, because they contain keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,8 @@ use openraft::alias::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-/// Random identity of one data directory; a lost volume means a new one.
+/// Random Raft node ID, stored in the data directory. A key server that loses its volume gets a new
+/// ID.
 pub type NodeId = u64;
 
 openraft::declare_raft_types!(
@@ -29,23 +30,24 @@ openraft::declare_raft_types!(
 );
 
 pub type Entry = EntryOf<Types>;
-/// Position in the log.
+/// The ID of a Raft log entry.
 pub type LogId = LogIdOf<Types>;
-/// Leader part of a log position.
+/// The term and leader ID within a log ID.
 pub type CommittedLeaderId = CommittedLeaderIdOf<Types>;
-/// A vote of a term.
+/// A Raft vote.
 pub type Vote = VoteOf<Types>;
-/// A membership with its position.
+/// A membership configuration and the ID of the log entry that set it.
 pub type StoredMembership = StoredMembershipOf<Types>;
 pub type Membership = openraft::Membership<NodeId, KeyServerNode>;
-/// What a snapshot covers.
+/// The last log ID and membership included in a snapshot.
 pub type SnapshotMeta = SnapshotMetaOf<Types>;
 /// A snapshot with its contents.
 pub type Snapshot = SnapshotOf<Types, SnapshotOctets>;
-/// What the consensus tells about itself.
+/// openraft's report of a node's current state.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
-/// Whether node `id` answered a heartbeat less than `time` ago. Only the leader knows.
+/// Returns whether node `id` acknowledged a heartbeat within the last `window`. Always false if
+/// this node is not the leader.
 pub(crate) fn answered_within(metrics: &Metrics, id: NodeId, time: Duration) -> bool {
     let answered = metrics
         .heartbeat
@@ -54,36 +56,37 @@ pub(crate) fn answered_within(metrics: &Metrics, id: NodeId, time: Duration) -> 
     answered.is_some_and(|at| at.elapsed() < time)
 }
 
-/// How many entries of the leader's log node `id` is not known to hold.
+/// Returns the number of entries in the leader's log that node `id` has not acknowledged.
 pub(crate) fn entries_behind(metrics: &Metrics, id: NodeId) -> u64 {
     let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
     let last = metrics.last_log_index.unwrap_or(0);
     last.saturating_sub(matched.map_or(0, |it| it.index()))
 }
 
-/// Fingerprint of the key that signs a group's rekeys, by the name of the group.
+/// Fingerprints of the rekey signing keys, by group name.
 pub type SigningKeys = BTreeMap<String, String>;
 
-/// What the other key servers know about one of them.
+/// Metadata of a key server, stored in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyServerNode {
-    /// Name, unique in the group of key servers.
+    /// Name of the key server, unique in the cluster.
     pub name: String,
-    /// `host:port` of its consensus endpoint.
+    /// `host:port` of the Raft listener.
     pub raft_address: String,
     /// Addresses where members register.
     pub ike_addresses: Vec<IpAddr>,
-    /// `host:port` of its admin endpoint.
+    /// `host:port` of the admin API.
     pub admin_address: String,
-    /// 1 to 100; the highest should be primary.
+    /// Priority from 1 to 100. The key server with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Data directories that were removed from the group on purpose, as known when this one led.
+    /// Nodes that an administrator removed from the cluster, as recorded while this node was the
+    /// leader.
     #[serde(default)]
     pub retired: Vec<Retired>,
 }
 
 impl KeyServerNode {
-    /// Whether both say the same about themselves, whatever they know of others.
+    /// Returns whether the two nodes are equal apart from the `retired` list.
     pub fn describes_the_same(&self, other: &Self) -> bool {
         let mut same = self.clone();
         same.retired.clone_from(&other.retired);
@@ -91,15 +94,15 @@ impl KeyServerNode {
     }
 }
 
-/// A data directory that was removed from the group of key servers on purpose.
+/// A node that an administrator removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Retired {
     pub node_id: NodeId,
-    /// Name of the key server that used it.
+    /// Name of the removed key server.
     pub name: String,
 }
 
-/// Every data directory that `membership` remembers as removed.
+/// Returns all nodes that `membership` records as removed.
 pub fn retired(membership: &Membership) -> impl Iterator<Item = &Retired> {
     membership.nodes().flat_map(|(_, node)| &node.retired)
 }
@@ -111,12 +114,12 @@ macro_rules! octets {
         pub struct $name(Arc<Zeroizing<Vec<u8>>>);
 
         impl $name {
-            /// Takes over `octets`; they are wiped when the last owner is gone.
+            /// Wraps `bytes`, which are zeroized when the last clone is dropped.
             pub fn new(octets: Vec<u8>) -> Self {
                 Self(Arc::new(Zeroizing::new(octets)))
             }
 
-            /// The octets.
+            /// Returns the wrapped bytes.
             pub fn as_slice(&self) -> &[u8] {
                 &self.0
             }
@@ -149,11 +152,11 @@ macro_rules! octets {
 }
 
 octets! {
-    /// A command of `keyserver-core`, encoded.
+    /// An encoded `keyserver-core` command.
     CommandOctets
 }
 octets! {
-    /// What applying a command gave, encoded.
+    /// The encoded result of applying a command.
     OutcomeOctets
 }
 octets! {
@@ -179,9 +182,10 @@ impl serde::de::Visitor<'_> for OctetsVisitor {
     }
 }
 
-/// Random identity of one formation of the key servers, minted by the one that bootstraps it.
+/// Random ID of a Raft cluster, generated by the key server that bootstraps it.
 ///
-/// Data and messages of another formation are refused: mixing two gives undefined behaviour.
+/// Data and messages from another cluster are rejected, because Raft's behaviour is undefined if
+/// two clusters are mixed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub [u8; 16]);
 

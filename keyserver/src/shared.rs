@@ -1,8 +1,9 @@
-//! Values that several tasks share.
+//! Helpers for `watch` channels shared between tasks.
 
 use tokio::sync::watch;
 
-/// Sets a watched value, and wakes its receivers only when it is another one. Answers whether it is.
+/// Sets the value of a `watch` channel and notifies receivers only if it changed. Returns whether
+/// it changed.
 pub(crate) fn publish<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
     sender.send_if_modified(|current| std::mem::replace(current, new) != *current)
 }

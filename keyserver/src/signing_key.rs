@@ -1,8 +1,8 @@
-//! Making, exporting and importing the key that signs rekeys.
+//! Generates, exports and imports the rekey signing key.
 //!
-//! The key is generated once and replicated. Outside it exists only as PKCS#8 (RFC 5958) encrypted
-//! with PBES2 (PBKDF2 with HMAC-SHA-256, AES-256-CBC), which OpenSSL reads and writes.
-//! All of this takes up to seconds: call it where blocking is allowed.
+//! The key is generated once and replicated. It is exported only as PKCS#8 (RFC 5958) encrypted
+//! with PBES2 (PBKDF2 with HMAC-SHA-256, AES-256-CBC), a format that OpenSSL reads and writes.
+//! These functions can take seconds, so call them only where blocking is allowed.
 
 use std::convert::Infallible;
 
@@ -21,42 +21,43 @@ use rsa::rand_core::{TryCryptoRng, TryRng};
 use rsa::traits::PublicKeyParts;
 use zeroize::Zeroizing;
 
-/// Bits of a generated RSA key.
+/// Modulus size of a generated RSA key, in bits.
 pub const RSA_BITS: usize = 3072;
 const SMALLEST_RSA_BITS: usize = 2048;
 const LARGEST_RSA_BITS: usize = 4096;
 const SHORTEST_PASSPHRASE: usize = 12;
-/// What OWASP recommends for PBKDF2 with HMAC-SHA-256.
+/// Iteration count that OWASP recommends for PBKDF2 with HMAC-SHA-256.
 const ITERATIONS: u32 = 600_000;
 
 const RSA_ENCRYPTION: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
-/// DER of a SubjectPublicKeyInfo of Ed25519, before the 32 octets of the key (RFC 8410 §4).
+/// DER prefix of an Ed25519 SubjectPublicKeyInfo, which the 32-byte public key follows
+/// (RFC 8410 §4).
 const ED25519_SPKI: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 
 /// A key that can sign rekeys.
 pub struct SigningKeyMaterial {
-    /// Algorithm it signs with.
+    /// Signature algorithm of the key.
     pub algorithm: SignatureAlgorithm,
     /// PKCS#8 DER.
     pub private_key: Zeroizing<Vec<u8>>,
     pub public_key: Vec<u8>,
 }
 
-/// Why a signing key cannot be made, exported or imported.
+/// An error generating, exporting or importing a signing key.
 #[derive(Debug, thiserror::Error)]
 pub enum SigningKeyError {
     /// The passphrase is too short to protect a key.
     #[error("passphrase: it has {0} characters, at least {SHORTEST_PASSPHRASE} are needed")]
     Passphrase(usize),
-    /// The text is no encrypted PKCS#8 file.
+    /// The input is not an encrypted PKCS#8 PEM file.
     #[error(
         "encryptedPem: {0}; expected is a PEM file that begins with -----BEGIN ENCRYPTED PRIVATE KEY-----"
     )]
     Format(String),
-    /// The passphrase does not open the file.
+    /// Decryption with the passphrase failed.
     #[error(
         "encryptedPem: it cannot be decrypted; the passphrase is another one, or the file is damaged"
     )]
@@ -66,18 +67,18 @@ pub enum SigningKeyError {
         "encryptedPem: an RSA key of {0} bits; from {SMALLEST_RSA_BITS} to {LARGEST_RSA_BITS} are accepted, {RSA_BITS} are recommended"
     )]
     Size(usize),
-    /// The key is of another kind.
+    /// The key is neither RSA nor Ed25519.
     #[error("encryptedPem: a key of algorithm {0}; RSA and Ed25519 keys can sign rekeys")]
     Algorithm(String),
-    /// The key contradicts itself.
+    /// The key is malformed or fails its consistency checks.
     #[error("encryptedPem: the key is not valid: {0}")]
     Invalid(String),
-    /// The library could not make a key.
+    /// Key generation failed in the cryptographic library.
     #[error("the key cannot be generated: {0}")]
     Generate(String),
 }
 
-/// Makes a key for `algorithm`.
+/// Generates a signing key for `algorithm`.
 pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, SigningKeyError> {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => {
@@ -113,8 +114,8 @@ pub fn export(private_key: &[u8], passphrase: &str) -> Result<String, SigningKey
     Ok(pem.to_string())
 }
 
-/// Opens what [`export`] or `openssl pkcs8 -topk8` wrote.
-/// Errors: [`SigningKeyError`], which says what is wrong with the file.
+/// Decrypts a key written by [`export`] or `openssl pkcs8 -topk8`. A [`SigningKeyError`] describes
+/// what is wrong with the file.
 pub fn import(
     encrypted_pem: &str,
     passphrase: &str,
@@ -175,7 +176,7 @@ fn ed25519_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
     })
 }
 
-/// The kernel's random numbers for the RSA library.
+/// Adapter that supplies the kernel's random number generator to the `rsa` crate.
 struct KernelRandom;
 
 impl TryRng for KernelRandom {
@@ -228,7 +229,7 @@ mod tests {
         }
     }
 
-    /// Runs `openssl` on `input` and gives its output; it must be installed.
+    /// Runs the installed `openssl` binary with `input` on stdin and returns its stdout.
     fn openssl(arguments: &[&str], input: &str) -> String {
         use std::io::Write as _;
         use std::process::{Command, Stdio};

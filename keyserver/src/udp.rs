@@ -1,5 +1,5 @@
-//! The sockets members speak to: one per own address and port, so that an answer always leaves
-//! from the address the question came to.
+//! UDP sockets for member traffic. There is one socket per local address and port, so a response is
+//! always sent from the address that received the request.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -17,23 +17,23 @@ use tokio::task::JoinSet;
 use crate::messages;
 use crate::multicast::{self, Route};
 
-/// The port of plain IKEv2, answered too where it can be bound.
+/// The standard IKEv2 port, which is also served if it can be bound.
 const IKE_PORT: u16 = 500;
-/// Longest datagram read.
+/// Maximum size of a received datagram, in bytes.
 const LONGEST: usize = 65_535;
 const QUEUE: usize = 1024;
 const KERNEL_BUFFER: usize = 1 << 20;
 
-/// A datagram with both its ends.
+/// A received datagram with its local and remote addresses.
 #[derive(Debug)]
 pub struct Datagram {
-    /// Own address and port it was sent to.
+    /// Local address and port on which the datagram arrived.
     pub local: SocketAddr,
     pub remote: SocketAddr,
     pub octets: Vec<u8>,
 }
 
-/// Why members cannot be served.
+/// An error setting up the UDP sockets.
 #[derive(Debug, thiserror::Error)]
 pub enum UdpError {
     /// A socket cannot be bound.
@@ -42,7 +42,7 @@ pub enum UdpError {
     )]
     Bind {
         address: SocketAddr,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
     #[error("ike.addresses: the addresses of this host cannot be listed: {0}")]
@@ -52,7 +52,7 @@ pub enum UdpError {
 /// All sockets of a key server.
 pub struct Sockets {
     sockets: Vec<(SocketAddr, Arc<UdpSocket>)>,
-    /// The unspecified addresses of the configuration.
+    /// The wildcard addresses (`0.0.0.0`, `::`) in the configuration.
     wildcards: Vec<IpAddr>,
     send_failures: Seldom,
     received: mpsc::Receiver<Datagram>,
@@ -60,9 +60,9 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Binds `port` and `nat_traversal_port` on every address, and port 500 where that is possible.
+    /// Binds `port` and `nat_traversal_port` on every address, and port 500 where possible.
     ///
-    /// An unspecified address stands for all addresses of its family that the host has now.
+    /// A wildcard address expands to all of the host's current addresses of that family.
     pub fn bind(
         addresses: &[IpAddr],
         port: u16,
@@ -106,7 +106,8 @@ impl Sockets {
         })
     }
 
-    /// Returns the addresses to send from. An unspecified one comes first, and lets [`Self::send`] choose by the route.
+    /// Returns the usable source addresses. Wildcard addresses come first and make [`Self::send`]
+    /// select the source by a route lookup.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.wildcards.clone();
         addresses.extend(self.sockets.iter().map(|(own, _)| own.ip()));
@@ -114,24 +115,25 @@ impl Sockets {
         addresses
     }
 
-    /// The next datagram. Cancel-safe.
+    /// Waits for the next datagram. Cancel-safe.
     pub async fn receive(&mut self) -> Datagram {
         match self.received.recv().await {
             Some(datagram) => datagram,
-            // The readers end only with the process.
+            // The reader tasks run until the process exits, so the channel does not normally close.
             None => std::future::pending().await,
         }
     }
 
-    /// The next datagram, if one has arrived.
+    /// Returns the next datagram if one is queued.
     pub fn try_receive(&mut self) -> Option<Datagram> {
         self.received.try_recv().ok()
     }
 
-    /// Sends a datagram from its local address; `multicast` says how one to a multicast address leaves.
+    /// Sends a datagram from its local address. `multicast` sets the interface and TTL for a
+    /// multicast destination.
     ///
-    /// Sending never waits: a datagram the kernel has no room for is lost as on any network, and
-    /// the protocol repeats it. Every failure is counted, and one per second is logged.
+    /// This never blocks. If the socket buffer is full, the datagram is dropped and the protocol
+    /// retransmits it. Every failure is counted, and at most one per second is logged.
     pub fn send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) {
         let Err(error) = self.try_send(transmit, multicast) else {
             return;
@@ -155,14 +157,14 @@ impl Sockets {
         if let Some(route) = multicast {
             multicast::prepare(socket, local.ip(), route)?;
         }
-        // The kernel is asked even when the runtime has not yet seen that the socket is writable.
+        // Send on the underlying socket, because tokio may not have observed write readiness yet.
         let socket = SockRef::from(socket.as_ref());
         socket.send_to(&transmit.payload, &transmit.remote.into())?;
         Ok(())
     }
 
-    /// Returns the source address that the routing table chooses for `remote`. A multicast address needs no route: without one
-    /// this returns the first address that is not on the loopback interface.
+    /// Returns the source address that the routing table selects for `remote`. For a multicast
+    /// destination without a route, falls back to the first non-loopback address.
     fn source_towards(&self, remote: SocketAddr) -> io::Result<IpAddr> {
         let probe = Socket::new(Domain::for_address(remote), Type::DGRAM, None)?;
         let routed = probe.connect(&remote.into());
@@ -187,7 +189,7 @@ fn expand(addresses: &[IpAddr]) -> Result<Vec<IpAddr>, UdpError> {
         for found in interfaces.filter_map(|interface| interface.address) {
             let found = match (found.as_sockaddr_in(), found.as_sockaddr_in6()) {
                 (Some(v4), _) => IpAddr::V4(v4.ip()),
-                // A link-local address means nothing without its interface.
+                // Skip IPv6 link-local addresses, which are unusable without a scope ID.
                 (_, Some(v6)) if !v6.ip().is_unicast_link_local() => IpAddr::V6(v6.ip()),
                 _ => continue,
             };
@@ -211,7 +213,7 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;
-    // Room for a storm of registrations; the kernel may grant less.
+    // Enlarge the buffers to absorb a burst of registrations. The kernel may cap the size.
     let _ = socket.set_recv_buffer_size(KERNEL_BUFFER);
     let _ = socket.set_send_buffer_size(KERNEL_BUFFER);
     socket.bind(&address.into())?;
@@ -229,13 +231,15 @@ async fn read(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<
                     remote: SocketAddr::new(remote.ip().to_canonical(), remote.port()),
                     octets,
                 };
-                // A full queue drops: the protocol repeats, and memory stays bounded.
+                // Drop the datagram if the queue is full, to bound memory use. The sender will
+                // retransmit it.
                 match received.try_send(datagram) {
                     Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => {}
                     Err(mpsc::error::TrySendError::Closed(_)) => return,
                 }
             }
-            // An ICMP error about an earlier datagram; the socket goes on.
+            // The error comes from an ICMP response to an earlier datagram. The socket remains
+            // usable.
             Err(error) => tracing::debug!(%local, %error, "receiving"),
         }
     }
@@ -247,7 +251,7 @@ mod tests {
 
     use super::*;
 
-    /// From here on, ports of these tests: below those that the kernel gives to other sockets.
+    /// First port used by these tests, chosen below the kernel's ephemeral port range.
     const OWN_PORTS: u16 = 31_500;
 
     #[tokio::test]

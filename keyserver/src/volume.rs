@@ -1,4 +1,4 @@
-//! How much room there is for the data directory.
+//! Measures the free disk space available to the data directory.
 
 use std::fmt;
 use std::io;
@@ -6,21 +6,23 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-/// One part in so many left is little …
+/// Free space counts as low below the volume size divided by this number.
 const PART: u64 = 10;
-/// … unless it is more than this, in octets: the state of the largest group takes far less.
+/// Free space in bytes that never counts as low, whatever the volume size. The state of the largest
+/// group needs far less.
 const PLENTY: u64 = 1 << 30;
 
-/// Room on a volume, in octets.
+/// Free and total space of a volume, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// What this process can still write.
+    /// Bytes available to this process.
     pub free: u64,
     pub size: u64,
 }
 
 impl Room {
-    /// Room on the volume that `directory` is on, or will be on once it is made.
+    /// Measures the volume that contains `directory`, or its nearest existing ancestor if the
+    /// directory does not exist yet.
     pub fn of(directory: &Path) -> io::Result<Self> {
         let there = directory.ancestors().find(|path| path.exists());
         let volume = statvfs(there.unwrap_or(Path::new(".")))?;
@@ -31,7 +33,7 @@ impl Room {
         })
     }
 
-    /// Whether there is little left.
+    /// Returns whether free space is below both 10% of the volume and 1 GiB.
     pub fn is_scarce(&self) -> bool {
         self.free < PLENTY && self.free < self.size / PART
     }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line definitions.
 
 pub mod cisco;
 mod cluster;
@@ -37,12 +37,13 @@ const EXAMPLES: &str = "Examples:
 
 Exit codes: 0 fine, 1 error, 2 usage or environment, 3 checks failed.";
 
-/// The packet that `explain` is about.
+/// Arguments that describe the packet for `explain`.
 #[derive(clap::Args, Debug)]
 pub struct Packet {
-    /// Source address. On a cluster also a pod or workload, as NAME, KIND/NAME or NAMESPACE/KIND/NAME
+    /// Source address. On a cluster, this can also be a pod or workload: NAME, KIND/NAME or
+    /// NAMESPACE/KIND/NAME
     pub source: String,
-    /// Destination address. On a cluster also a pod, workload or Service
+    /// Destination address. On a cluster, this can also be a pod, workload or Service
     pub destination: String,
     /// IP protocol, such as TCP, UDP or ICMP, or its number; all by default
     #[arg(long, value_parser = crate::explain::protocol)]
@@ -63,7 +64,7 @@ impl Packet {
     }
 }
 
-/// Commands.
+/// Top-level subcommands.
 #[derive(Subcommand)]
 pub enum Command {
     #[command(flatten)]
@@ -71,29 +72,32 @@ pub enum Command {
     /// Convert the GET VPN configuration of other products to getvpn resources
     #[command(subcommand)]
     Import(ImportCommand),
-    /// Show which rule of a group applies to a packet, on the cluster or from the resources in files
+    /// Show which rule of a group applies to a packet, on the cluster or from the resources in
+    /// files
     #[command(
         after_help = "NetworkPolicies and presets are not considered.\n\nExamples:\n  kubectl getvpn explain front/deployment/web shop/service/api\n  kubectl getvpn explain -f examples/quickstart.yaml 10.1.1.2 10.1.2.2 --protocol TCP --ports 50000 443"
     )]
     Explain {
-        /// File with GetVpnGroup and SecurityAssociation resources, or a folder of them; `-` for standard input
+        /// File or directory with GetVpnGroup and SecurityAssociation resources; `-` for standard
+        /// input
         #[arg(short, long)]
         file: Vec<PathBuf>,
         #[command(flatten)]
         packet: Packet,
     },
-    /// Real key servers and members on this machine, each in a network namespace
+    /// Run real key servers and members on this machine, each in a network namespace
     #[command(subcommand)]
     Lab(LabCommand),
-    /// Print a completion script, or the program by which kubectl completes `kubectl getvpn`
+    /// Print a shell completion script, or the helper script that kubectl runs to complete
+    /// `kubectl getvpn`
     #[command(
         after_help = "Examples:\n  source <(kubectl-getvpn completion bash)\n  kubectl getvpn completion kubectl > ~/.cargo/bin/kubectl_complete-getvpn\n\nkubectl finds that program by its name on the PATH, once it is executable."
     )]
     Completion {
-        /// The shell, or kubectl
+        /// Shell to generate completions for, or kubectl
         #[arg(value_enum)]
         shell: Completer,
-        /// Words after `kubectl getvpn`, the last of which kubectl wants completed
+        /// Arguments after `kubectl getvpn`; the last argument is completed
         #[arg(last = true, hide = true)]
         words: Vec<String>,
     },
@@ -101,22 +105,24 @@ pub enum Command {
     Version,
 }
 
-/// Commands of `import`.
+/// Subcommands of `import`.
 #[derive(Subcommand)]
 pub enum ImportCommand {
-    /// Cisco IOS and IOS XE: `show running-config` of key servers and group members
+    /// Import the `show running-config` output of Cisco IOS and IOS XE key servers and group
+    /// members
     #[command(
         name = "cisco-ios",
         after_help = "Notes about what was not carried over go to standard error, and into the YAML as comments.\n\nExamples:\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg > groups.yaml\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg --keep-routers routers --key-server 192.0.2.10 > groups.yaml"
     )]
     CiscoIos {
-        /// Configurations
+        /// Router configuration files
         #[arg(required = true)]
         files: Vec<PathBuf>,
-        /// Create groups that the routers can join by GDOI; write their new keys and their commands into this new directory
+        /// Create groups that the routers can join over GDOI, and write the routers' new keys and
+        /// configuration commands to this new directory
         #[arg(long, value_name = "DIRECTORY", requires = "key_servers")]
         keep_routers: Option<PathBuf>,
-        /// IPv4 address of a new key server; repeat it, or separate several by commas
+        /// IPv4 address of a new key server; may be repeated or comma-separated
         #[arg(
             long = "key-server",
             value_name = "ADDRESS",
@@ -124,7 +130,8 @@ pub enum ImportCommand {
             requires = "keep_routers"
         )]
         key_servers: Vec<std::net::Ipv4Addr>,
-        /// IPv4 address from which a router registers whose configuration is not among the files; repeat it, or separate several by commas
+        /// IPv4 registration source address of a router that has no configuration among the input
+        /// files; may be repeated or comma-separated
         #[arg(
             long = "router",
             value_name = "ADDRESS",
@@ -135,7 +142,7 @@ pub enum ImportCommand {
     },
 }
 
-/// Which lab a command is about.
+/// Arguments that select a lab.
 #[derive(Args, Clone)]
 pub struct Which {
     /// Name of the lab; optional while only one is running
@@ -143,7 +150,7 @@ pub struct Which {
     pub name: Option<String>,
 }
 
-/// Commands of `lab`.
+/// Subcommands of `lab`.
 #[derive(Subcommand)]
 pub enum LabCommand {
     /// Start a lab from the resources in a file
@@ -151,30 +158,32 @@ pub enum LabCommand {
         after_help = "Example:\n  kubectl getvpn lab up -f examples/quickstart.yaml --members 20"
     )]
     Up {
-        /// File with GetVpnGroup, SecurityAssociation and GroupMember resources, or a folder of them; `-` for standard input
+        /// File or directory with GetVpnGroup, SecurityAssociation and GroupMember resources; `-`
+        /// for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
-        /// Number of members of each GroupMember, instead of its annotation
+        /// Number of members per GroupMember; overrides the GroupMember's annotation
         #[arg(long)]
         members: Option<u16>,
         /// Name of the lab; by default the first group's name
         #[arg(long)]
         name: Option<String>,
-        /// Keep what was created when a step fails
+        /// Keep the partially created lab if a step fails
         #[arg(long)]
         keep: bool,
     },
-    /// Apply changed resources to a running lab: rules, lifetimes, member settings, and more members
+    /// Apply changed resources to a running lab: rules, lifetimes, member settings, and more
+    /// members
     #[command(
         after_help = "Other key servers, fewer members and other sites need a new lab.\n\nExamples:\n  kubectl getvpn lab apply -f examples/quickstart.yaml\n  kubectl getvpn lab apply -f examples/quickstart.yaml --members 6"
     )]
     Apply {
         #[command(flatten)]
         which: Which,
-        /// File with all resources of the lab, or a folder of them; `-` for standard input
+        /// File or directory with all resources of the lab; `-` for standard input
         #[arg(short, long, required = true)]
         file: Vec<PathBuf>,
-        /// Number of members of each GroupMember, instead of its annotation
+        /// Number of members per GroupMember; overrides the GroupMember's annotation
         #[arg(long)]
         members: Option<u16>,
     },
@@ -183,45 +192,46 @@ pub enum LabCommand {
         #[command(flatten)]
         which: Which,
     },
-    /// Ping from one node or host to another, or between every pair of members and hosts behind them
+    /// Ping from one node or host to another, or between every pair of members and hosts behind
+    /// them
     #[command(
         after_help = "Examples:\n  kubectl getvpn lab ping m-1 m-2\n  kubectl getvpn lab ping --all"
     )]
     Ping {
         #[command(flatten)]
         which: Which,
-        /// From and to
+        /// Source and destination node or host
         #[arg(num_args = 2, value_names = ["FROM", "TO"], required_unless_present = "all", conflicts_with = "all")]
         nodes: Vec<String>,
-        /// Every ordered pair of members and hosts
+        /// Ping between all pairs of members and hosts, in both directions
         #[arg(long)]
         all: bool,
-        /// Over IPv6
+        /// Use IPv6
         #[arg(short = '6', long)]
         ipv6: bool,
-        /// Seconds to wait for each answer
+        /// Seconds to wait for each reply
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=60))]
         wait: u32,
     },
-    /// Run a program in the namespace of a node or host
+    /// Run a command in the network namespace of a node or host
     #[command(after_help = "Example:\n  kubectl getvpn lab exec m-1 -- ip route get 10.1.2.2")]
     Exec {
         #[command(flatten)]
         which: Which,
-        /// The node or host, or `core`
+        /// Name of a node or host, or `core` for the core network
         node: String,
-        /// The program and its arguments
+        /// Command to run and its arguments
         #[arg(last = true, required = true)]
         program: Vec<String>,
     },
-    /// Capture in the core network, and report unencrypted protected traffic and repeated IVs
+    /// Capture packets in the core network, and report unencrypted protected traffic and reused IVs
     Capture {
         #[command(flatten)]
         which: Which,
         /// Write the packets to this file (pcapng)
         #[arg(short, long)]
         write: Option<PathBuf>,
-        /// How long
+        /// Capture duration in seconds
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
         seconds: u64,
         /// Stop early after this many packets
@@ -235,31 +245,31 @@ pub enum LabCommand {
     Kill {
         #[command(flatten)]
         which: Which,
-        /// The node, or `primary`
+        /// Node name, or `primary` for the primary key server
         node: String,
         /// Send SIGTERM for a clean exit, instead of SIGKILL
         #[arg(long)]
         gracefully: bool,
     },
-    /// Disconnect a node from all others, or from one, by dropping packets silently
+    /// Disconnect a node from one or all other nodes by silently dropping packets
     #[command(
         after_help = "Examples:\n  kubectl getvpn lab partition ks-0\n  kubectl getvpn lab partition ks-0 ks-1"
     )]
     Partition {
         #[command(flatten)]
         which: Which,
-        /// The node
+        /// Node to disconnect
         node: String,
-        /// Only from this one
+        /// Disconnect only from this node
         from: Option<String>,
     },
-    /// Restart killed nodes, end partitions, and wait until the nodes are ready
+    /// Restart killed nodes, remove partitions, and wait until the nodes are ready
     Heal {
         #[command(flatten)]
         which: Which,
-        /// The node; all by default
+        /// Node to heal; all nodes by default
         node: Option<String>,
-        /// All nodes, as when none is named
+        /// Heal all nodes (the default)
         #[arg(long, conflicts_with = "node")]
         all: bool,
     },
@@ -267,9 +277,9 @@ pub enum LabCommand {
     Rekey {
         #[command(flatten)]
         which: Which,
-        /// The group; not needed when the lab has one
+        /// Group name; optional if the lab has only one group
         group: Option<String>,
-        /// Replace the staged keys as well and delete all old ones
+        /// Also replace the staged keys, and delete all old keys
         #[arg(long)]
         replace: bool,
     },
@@ -277,23 +287,23 @@ pub enum LabCommand {
     Evict {
         #[command(flatten)]
         which: Which,
-        /// The member
+        /// Member to evict
         member: String,
     },
     /// Let an evicted member register with its groups again
     Admit {
         #[command(flatten)]
         which: Which,
-        /// The member
+        /// Member to admit
         member: String,
     },
-    /// Show the end of a node's log
+    /// Show the last lines of a node's log
     Logs {
         #[command(flatten)]
         which: Which,
-        /// The node
+        /// Node name
         node: String,
-        /// Lines
+        /// Number of lines to show
         #[arg(long, default_value_t = 40)]
         tail: usize,
         /// Follow the log until interrupted
@@ -304,17 +314,17 @@ pub enum LabCommand {
     Down {
         #[command(flatten)]
         which: Which,
-        /// Every lab of this machine
+        /// Stop all labs on this machine
         #[arg(long, conflicts_with = "name")]
         all: bool,
     },
-    /// The multicast router of the lab's core
+    /// Run the multicast router of the lab's core network
     #[command(hide = true)]
     MulticastRouter {
-        /// File to create once it routes
+        /// File to create when the router is ready
         #[arg(long)]
         ready: PathBuf,
-        /// Interfaces
+        /// Interfaces to route between
         interfaces: Vec<String>,
     },
 }

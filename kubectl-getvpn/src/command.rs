@@ -1,4 +1,4 @@
-//! Runs one command of the command line.
+//! Dispatches the parsed command line to its subcommand.
 
 mod cluster;
 mod delivery;
@@ -21,18 +21,18 @@ use crate::import::cisco_ios::Addresses;
 use testbed::error::LabError;
 use testbed::resources::Resources;
 
-/// Exit code when a check of the command found something.
+/// Exit code for a command whose checks found problems.
 const CHECKS_FAILED: u8 = 3;
 
-/// The exit code of a command that checks something.
+/// Returns exit code 0 if the checks passed, and 3 otherwise.
 fn verdict(fine: bool) -> ExitCode {
     ExitCode::from(if fine { 0 } else { CHECKS_FAILED })
 }
 
-/// Why a command did not succeed; its exit code is the process's.
+/// An error from any subcommand. Determines the process exit code.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// In a lab, or on the way to standard output.
+    /// A lab error, or a failure to write to standard output.
     #[error(transparent)]
     Lab(#[from] LabError),
     #[error(transparent)]
@@ -40,12 +40,13 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// The command line is wrong, or names what does not exist.
+    /// Creates an error for an invalid command line or a reference to a missing object.
     fn usage(message: impl Into<String>) -> Self {
         ClusterError::Usage(message.into()).into()
     }
 
-    /// 1 error, 2 usage or environment, 3 checks failed.
+    /// Returns the exit code: 1 for errors, 2 for usage or environment problems, 3 for failed
+    /// checks.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Lab(error) => error.exit_code(),

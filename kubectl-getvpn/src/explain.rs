@@ -1,5 +1,5 @@
-//! Says what becomes of a packet, from the resources in files: by the member's own list first, then by the rules of its
-//! groups, and by the direction in which a group encrypts.
+//! Explains how a packet is handled, based on resources in files. Checks the member's bypass lists
+//! first, then its groups' rules, then the encryption direction.
 
 mod pods;
 mod question;
@@ -21,7 +21,7 @@ use testbed::error::LabError;
 use testbed::plan::Plan;
 use testbed::resources::Resources;
 
-/// Ports of registrations and rekeys.
+/// UDP ports used for registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 
 /// The result for a packet that a member of these groups sends.
@@ -29,7 +29,7 @@ const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Explanation {
     groups: Vec<String>,
-    /// The GroupMember that sends, if the result differs between GroupMembers.
+    /// The sending GroupMember, if the result differs between GroupMembers.
     group_member: Option<String>,
     result: String,
 }
@@ -44,8 +44,8 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// One explanation for each group, and for the groups that members have together.
-/// Fails when the packet cannot exist, or a policy cannot be built.
+/// Returns one explanation per group, and one per combination of groups that a member belongs to.
+/// Fails if the packet mixes address families or a policy cannot be built.
 pub(crate) fn explain(
     resources: &Resources,
     question: &Question,
@@ -66,7 +66,8 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Groups that a member has together, in its order. Where the files do not say who is in which, all of them.
+/// Returns each combination of groups that some member belongs to, in that member's order. If the
+/// files define none, returns all groups as one combination.
 fn combinations<'a>(
     resources: &Resources,
     policies: &'a [GroupPolicy],
@@ -93,7 +94,8 @@ fn combinations<'a>(
     found
 }
 
-/// What becomes of the packet when a member of these groups sends it; a line for each GroupMember where they differ.
+/// Explains the packet when sent by a member of these groups. Returns one explanation per
+/// GroupMember if their results differ.
 fn of_members(
     resources: &Resources,
     policies: &[&GroupPolicy],
@@ -126,12 +128,13 @@ fn of_members(
     }
 }
 
-/// The first entry that fits decides: of the members' own lists, then of each group's. What fits only under a condition is
-/// said with it, and the next one as well.
+/// Describes the first entry that matches the packet, searching the members' bypass lists and then
+/// each group's rules. A conditional match is reported with its condition, and the search
+/// continues.
 fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Question) -> String {
     let mut said = String::new();
     let fit = |flow: &Flow| {
-        // The list is written as the member sends; the way back is for what arrives.
+        // Bypass flows are written in the outbound direction, so skip their mirrored inbound rules.
         let rules = in_clear(flow)
             .into_iter()
             .filter(|rule| rule.name == flow.name);
@@ -185,7 +188,8 @@ fn under(condition: &str, what: &str) -> String {
     format!("{what} if {condition}; otherwise ")
 }
 
-/// What keeps a packet that a rule encrypts from being encrypted all the same.
+/// Returns a clause explaining why a packet that matches a permit rule may still be sent
+/// unencrypted, or an empty string.
 fn but(
     policy: &GroupPolicy,
     member: Option<&GroupMember>,
@@ -210,7 +214,7 @@ fn but(
     }
 }
 
-/// No rule fits; perhaps one does for the way back.
+/// Describes a packet that matches no rule, noting if a permit rule matches the reverse direction.
 fn without_rule(policies: &[&GroupPolicy], question: &Question) -> String {
     let back = question.back();
     let mut all = policies.iter().flat_map(|policy| rules_in_order(policy));

@@ -1,6 +1,6 @@
-//! The `kubectl getvpn` plugin. The lab that it runs is in `testbed`.
+//! The `kubectl getvpn` plugin. The `lab` subcommands use the `testbed` crate.
 
-// `println!` panics when its reader has gone; see `runtime::standard_output`.
+// `println!` panics on a broken pipe; see `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 #[macro_use]

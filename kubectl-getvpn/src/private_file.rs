@@ -1,11 +1,11 @@
-//! Files that are nobody else's business.
+//! Creates files and directories with owner-only permissions.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
 
-/// Creates a file that only its owner may read. On Windows it has the permissions of its folder.
-/// Errors: What the system says, also when there is a file already.
+/// Creates a file that only its owner can read. On Windows, the file inherits its directory's
+/// permissions. Fails if the file already exists.
 pub(crate) fn create(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
@@ -14,8 +14,8 @@ pub(crate) fn create(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Creates a directory that only its owner may enter. On Windows it has the permissions of its parent.
-/// Errors: What the system says, also when there is one already.
+/// Creates a directory that only its owner can access. On Windows, it inherits its parent's
+/// permissions. Fails if the directory already exists.
 pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     #[cfg_attr(not(unix), allow(unused_mut))]
     let mut builder = std::fs::DirBuilder::new();

@@ -1,4 +1,4 @@
-//! The program: arguments in, exit code out.
+//! Entry point of the plugin.
 
 use std::process::ExitCode;
 
@@ -9,13 +9,14 @@ use crate::cli::Arguments;
 use crate::command;
 use testbed::error::LabError;
 
-/// Runs it with the arguments of this process.
+/// Parses the process arguments, runs the command and returns its exit code.
 ///
-/// It is here and not in the binary so that what it calls is compiled once, with the library.
+/// This function is in the library rather than the binary so that the code it calls is compiled
+/// only once.
 pub fn main() -> ExitCode {
     match command::run(Arguments::parse()) {
         Ok(code) => code,
-        // Whoever read our output has seen enough.
+        // A broken pipe on stdout is not an error: the reader (such as `head`) exited early.
         Err(command::Failure::Lab(LabError::Output(error))) if reader_left(&error) => {
             ExitCode::SUCCESS
         }

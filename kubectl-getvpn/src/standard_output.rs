@@ -1,4 +1,5 @@
-//! Writes to standard output, and ends a command when that fails: whoever read it may have seen enough.
+//! Macros that write to standard output and propagate write errors, such as a broken pipe, instead
+//! of panicking.
 
 use std::fmt;
 
@@ -8,14 +9,14 @@ pub(crate) fn write(text: fmt::Arguments<'_>) -> Result<(), LabError> {
     runtime::standard_output::write(text).map_err(LabError::Output)
 }
 
-/// Writes a line, and returns from the function when that fails.
+/// Like `println!`, but returns write errors from the enclosing function.
 macro_rules! say {
     ($($arguments:tt)+) => {
         $crate::standard_output::write(format_args!("{}\n", format_args!($($arguments)+)))?
     };
 }
 
-/// Writes text as it is, and returns from the function when that fails.
+/// Like `print!`, but returns write errors from the enclosing function.
 macro_rules! say_text {
     ($($arguments:tt)+) => { $crate::standard_output::write(format_args!($($arguments)+))? };
 }

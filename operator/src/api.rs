@@ -1,4 +1,4 @@
-//! Requests to the API server that many parts make.
+//! Shared helpers for get, patch and delete requests to the Kubernetes API server.
 
 use std::fmt::Debug;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::error::{Doing as _, Error};
 
-/// A kind of objects, whole or their metadata only.
+/// A statically typed Kubernetes resource, either the full object or only its metadata.
 pub trait Kind:
     Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
 {
@@ -22,12 +22,13 @@ impl<K> Kind for K where
 {
 }
 
-/// A kind whose objects are in namespaces.
+/// A namespace-scoped Kubernetes resource.
 pub trait Namespaced: Kind<Scope = NamespaceResourceScope> {}
 
 impl<K: Kind<Scope = NamespaceResourceScope>> Namespaced for K {}
 
-/// An object as it is now. An error calls it `noun`.
+/// Fetches an object from the API server, or returns `None` if it does not exist. `kind` names the
+/// object in error messages.
 pub(crate) async fn read<K: Namespaced>(
     client: &Client,
     noun: &str,
@@ -39,7 +40,7 @@ pub(crate) async fn read<K: Namespaced>(
     found.doing(|| format!("read {noun} {namespace}/{name}"))
 }
 
-/// As [`read`], without the content.
+/// Like [`read`], but fetches only the object's metadata.
 pub(crate) async fn read_metadata<K: Namespaced>(
     client: &Client,
     noun: &str,
@@ -52,13 +53,14 @@ pub(crate) async fn read_metadata<K: Namespaced>(
     Ok(found.map(|found| found.metadata))
 }
 
-/// Changes an object by a merge patch (RFC 7396).
+/// Updates an object with a JSON merge patch (RFC 7396).
 pub(crate) async fn merge<K: Kind>(api: &Api<K>, name: &str, patch: Value) -> kube::Result<K> {
     let parameters = PatchParams::default();
     api.patch(name, &parameters, &Patch::Merge(patch)).await
 }
 
-/// Deletes the object with this `uid`. It is no error when it is gone, or another one has its name by now.
+/// Deletes the object with this `uid`. Also succeeds if the object is already gone or was recreated
+/// with another UID.
 pub(crate) async fn delete<K: Kind>(
     api: &Api<K>,
     name: &str,

@@ -1,5 +1,7 @@
-//! An API server for tests: it keeps objects of all kinds, and refuses requests for another state of an object than its own. What it
-//! says of a token is kept as an object of that name.
+//! An in-memory Kubernetes API server for tests.
+//!
+//! It stores objects of any kind and rejects writes with a stale UID or resource version. To set
+//! the TokenReview response for a token, store an object named after the token.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,7 +13,7 @@ use http::{HeaderMap, Method, StatusCode, Uri};
 use kube::Client;
 use serde_json::{Value, json};
 
-/// What it holds and was asked. Clones share it.
+/// A fake API server that stores objects and records requests. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct ApiServer {
     state: Arc<Mutex<State>>,
@@ -30,7 +32,7 @@ type Answer = Result<Value, (StatusCode, &'static str)>;
 const CONFLICT: Answer = Err((StatusCode::CONFLICT, "the object has been modified"));
 
 impl ApiServer {
-    /// A client that asks it.
+    /// Returns a Kubernetes client connected to this server.
     pub(crate) fn client(&self) -> Client {
         let server = self.clone();
         let answer = move |method: Method,
@@ -68,27 +70,28 @@ impl ApiServer {
         Client::new(router, "default")
     }
 
-    /// Lets nobody change the owners of an object that is there, as clusters do to those who may not delete it.
+    /// Rejects changes to the owner references of existing objects, as some clusters do for clients
+    /// without delete permission.
     pub(crate) fn fix_owners(&self) {
         self.state().owners_are_fixed = true;
     }
 
-    /// Somebody makes an object, or makes it again.
+    /// Creates or recreates an object with a new UID, simulating another client.
     pub(crate) fn put(&self, path: &str, object: Value) -> Value {
         self.state().store(path, object, None)
     }
 
-    /// Somebody deletes an object.
+    /// Deletes an object, simulating another client.
     pub(crate) fn remove(&self, path: &str) {
         self.state().objects.remove(path).expect("an object");
     }
 
-    /// The object at a path.
+    /// Returns the object stored at `path`.
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
         self.state().objects.get(path).cloned()
     }
 
-    /// Methods and paths of the requests since the last call.
+    /// Returns the method and path of each request received since the last call.
     pub(crate) fn requests(&self) -> Vec<String> {
         std::mem::take(&mut self.state().requests)
     }
@@ -145,7 +148,7 @@ impl State {
             if merges {
                 return Err((StatusCode::NOT_FOUND, "there is none"));
             }
-            // The version is not compared with anything.
+            // When an apply creates an object, the API server ignores the resource version.
             return match body["metadata"]["uid"].is_null() {
                 true => Ok(self.store(path, body, None)),
                 false => CONFLICT,
@@ -180,7 +183,7 @@ impl State {
     }
 
     fn store(&mut self, path: &str, mut object: Value, uid: Option<Value>) -> Value {
-        // The first version that an object can have is 2.
+        // Resource versions start at 2, as on a real API server.
         self.revision = self.revision.max(1) + 1;
         object["metadata"]["resourceVersion"] = json!(self.revision.to_string());
         let new = || json!(format!("uid-{}", self.revision));
@@ -214,7 +217,8 @@ impl State {
     }
 }
 
-/// Whether a path names a kind and no object: `…/namespaces/NAMESPACE/KIND` or `…/VERSION/KIND`.
+/// Returns whether `path` refers to a collection: `…/namespaces/NAMESPACE/KIND` or
+/// `…/VERSION/KIND`.
 fn is_list(path: &str) -> bool {
     let within = path.split_once("/namespaces/");
     within.is_none_or(|(_, rest)| rest.matches('/').count() == 1)
@@ -224,7 +228,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// RFC 7396.
+/// Applies a JSON merge patch (RFC 7396) to `target`.
 fn merge(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();

@@ -1,9 +1,9 @@
-//! Server-side apply of the operator's own objects, and of nothing that is as it should be already.
+//! Server-side apply for objects that the operator owns. Objects that are up to date are skipped.
 //!
-//! Everything that is applied goes through [`Applier::ensure`], which makes what is not there and changes what is ours, as
-//! [`ownership`] tells. An object of somebody else that has the name stays as it is. Between the look and the write nobody
-//! can put another one in its place: each request says which state of the object it is for, and the API server refuses it
-//! for any other.
+//! Every apply goes through [`Applier::ensure`], which creates missing objects and updates those
+//! that [`ownership`] attributes to the operator. A third-party object with the same name is left
+//! untouched. Each request carries the expected UID and resource version, so the API server rejects
+//! the write if the object was replaced after the ownership check.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
@@ -24,19 +24,22 @@ use crate::error::{Doing as _, Error};
 use crate::metrics::{KindLabel, Metrics};
 use crate::store::Objects;
 
-/// The version of an object that must not be there yet. No object has it: the storage has written before the first one. To
-/// `create` instead would make us a manager who updates, and then fields that we apply no more would stay.
+/// Resource version that makes an apply succeed only if the object does not exist yet.
+///
+/// No object has this version, because the storage revision has advanced before the first object is
+/// written. Using `create` instead would register the operator as an `Update` field manager, so
+/// fields dropped from later applies would not be removed.
 const NEW: &str = "1";
-/// How often an object is looked at again that somebody changes at the same time.
+/// Maximum number of apply attempts when another client modifies the object concurrently.
 const ATTEMPTS: usize = 5;
 
-/// Applies objects. Clones share what they know.
+/// Writes objects with server-side apply. Clones share the cache of applied objects.
 #[derive(Clone)]
 pub struct Applier {
     client: Client,
     metrics: Metrics,
     applied: Arc<Mutex<HashMap<Key, Applied>>>,
-    /// Names that are taken.
+    /// Objects that could not be applied because a third-party object has the same name.
     taken: Arc<Mutex<BTreeSet<Key>>>,
 }
 
@@ -47,7 +50,7 @@ struct Key {
     name: String,
 }
 
-/// What was applied last, and what the API server made of it.
+/// Fingerprint of the last applied manifest, and the object version that resulted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Applied {
     fingerprint: String,
@@ -55,7 +58,7 @@ struct Applied {
 }
 
 impl Applier {
-    /// An applier that has applied nothing yet.
+    /// Creates an applier with an empty cache.
     pub fn new(client: Client, metrics: Metrics) -> Self {
         Self {
             client,
@@ -65,7 +68,8 @@ impl Applier {
         }
     }
 
-    /// Whether an object of somebody else was there when one of that kind and name was last to be applied.
+    /// Returns whether the last apply of this object failed because a third-party object has its
+    /// name.
     pub fn is_taken(&self, kind: &str, namespace: &str, name: &str) -> bool {
         let key = Key {
             kind: kind.to_owned(),
@@ -75,9 +79,11 @@ impl Applier {
         lock(&self.taken).contains(&key)
     }
 
-    /// Applies `object` unless it was applied in this form before and `present`, what the watch shows, has not changed
-    /// since. Says whether it did.
-    /// Errors: [`Error::Foreign`] when somebody else's object is there; what the API server refuses.
+    /// Applies `object`, unless the same manifest was applied before and `existing`, the metadata
+    /// from the watch, has not changed since. Returns whether an apply was sent.
+    ///
+    /// Fails with [`Error::NameConflict`] if a third-party object has the name. Also fails if the
+    /// API server rejects the request.
     pub async fn ensure<K: Namespaced + Serialize>(
         &self,
         object: &K,
@@ -109,7 +115,7 @@ impl Applier {
         Ok(true)
     }
 
-    /// [`Self::ensure`], with what the watch of its kind shows of the object.
+    /// Calls [`Self::ensure`] with the object's cached metadata from `watched`.
     pub async fn ensure_watched<K: Namespaced + Serialize>(
         &self,
         object: &K,
@@ -120,7 +126,7 @@ impl Applier {
         self.ensure(object, present).await.map(drop)
     }
 
-    /// Makes the object, or changes the one that is there. `present` is what was last seen of it, which may be old.
+    /// Creates or updates the object. `existing` is its last known metadata, which may be stale.
     async fn write<K: Namespaced + Serialize>(
         &self,
         object: &K,
@@ -129,7 +135,8 @@ impl Applier {
     ) -> Result<K, Error> {
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
         let what = || format!("apply {} {}/{}", key.kind, key.namespace, key.name);
-        // What we own is ours: other managers' changes to our fields are undone.
+        // Force the apply, to revert changes that other field managers made to the operator's
+        // fields.
         let parameters = PatchParams::apply(labels::MANAGER).force();
         let mut present = present.cloned();
         let mut keep_owners = false;
@@ -157,12 +164,13 @@ impl Applier {
                     self.count(key, result.meta());
                     return Ok(result);
                 }
-                // Another one than we thought, or in another state.
+                // The object was created, replaced or modified concurrently. Fetch its metadata
+                // again and retry.
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     present = look(&api, key).await.doing(what)?;
                 }
-                // Some clusters let only those change an owner who may delete the object. One that came back from a backup is
-                // of use all the same.
+                // Some clusters require delete permission to change owner references. Retry with
+                // the existing owners, because an object restored from a backup is still usable.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners
@@ -204,8 +212,8 @@ impl Applier {
     }
 }
 
-/// Sees that `present` is the object that is wanted as `wanted`.
-/// Errors: [`Error::Foreign`] when it is somebody else's.
+/// Checks that the operator owns `existing` and may overwrite it with `desired`. Fails with
+/// [`Error::NameConflict`] otherwise.
 pub fn own(kind: &str, wanted: &ObjectMeta, present: &ObjectMeta) -> Result<(), Error> {
     if ownership::is_ours(wanted, present) {
         return Ok(());
@@ -213,7 +221,8 @@ pub fn own(kind: &str, wanted: &ObjectMeta, present: &ObjectMeta) -> Result<(), 
     Err(Error::Foreign(vec![Foreign::instead_of(kind, wanted)]))
 }
 
-/// Puts objects of somebody else aside, in `foreign`, so that work goes on with what does not need them.
+/// Moves name conflicts from `result` into `conflicts`, so that reconciliation can continue with
+/// the unaffected objects. Other errors are passed through.
 pub fn aside(foreign: &mut Vec<Foreign>, result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::Foreign(more)) => {
@@ -224,7 +233,8 @@ pub fn aside(foreign: &mut Vec<Foreign>, result: Result<(), Error>) -> Result<()
     }
 }
 
-/// The object as it is now. Secrets may be read by name and not listed, all others the other way round.
+/// Fetches the object's current metadata. The operator's RBAC role allows `get` but not `list` for
+/// Secrets, and `list` but not `get` for the other kinds.
 async fn look<K: Namespaced>(api: &Api<K>, key: &Key) -> kube::Result<Option<ObjectMeta>> {
     let found = if key.kind == "Secret" {
         api.get_metadata_opt(&key.name).await?
@@ -236,8 +246,11 @@ async fn look<K: Namespaced>(api: &Api<K>, key: &Key) -> kube::Result<Option<Obj
     Ok(found.map(|found| found.metadata))
 }
 
-/// What changes when somebody changes the object or makes it again, and not when its status does: its generation and what a
-/// generation does not count, or for kinds without one its version.
+/// Returns a value that changes when the object is modified or recreated, but not on status
+/// updates.
+///
+/// The value covers the UID, the generation, and the metadata that does not increment the
+/// generation. Kinds without a generation use their resource version.
 fn version(meta: &ObjectMeta) -> Option<String> {
     if meta.generation.is_none() {
         return meta.resource_version.clone();
@@ -246,7 +259,7 @@ fn version(meta: &ObjectMeta) -> Option<String> {
     Some(fingerprint::of(&(&meta.uid, meta.generation, uncounted)))
 }
 
-/// The kinds that are applied, as labels.
+/// Maps a resource kind to its metric label value.
 fn kind_label(kind: &str) -> &'static str {
     const KINDS: [&str; 8] = [
         "ConfigMap",
@@ -277,7 +290,7 @@ mod tests {
 
     const PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
 
-    /// What the group `news` with this identity wants.
+    /// Returns the desired ConfigMap of the group `news` with the given UID.
     fn wanted(uid: &str, text: &str) -> ConfigMap {
         let mut object = ConfigMap {
             metadata: of_group("news", uid),
@@ -297,7 +310,7 @@ mod tests {
         Applier::new(server.client(), Metrics::new(|_| {}).0)
     }
 
-    /// An object as its owner wrote it.
+    /// Returns a ConfigMap with the same name that the operator does not own.
     fn of_somebody_else() -> Value {
         json!({ "metadata": { "name": "news-ks" }, "data": { "a": "b" } })
     }
@@ -307,7 +320,7 @@ mod tests {
         let server = ApiServer::default();
         let applier = applier(&server);
         let first = server.put(PATH, of_somebody_else());
-        // The watch does not show what has none of our labels.
+        // The watch does not include objects without the operator's labels.
         let refused = applier.ensure(&wanted("1", "x"), None).await;
         assert!(matches!(refused, Err(Error::Foreign(_))), "{refused:?}");
         assert_eq!(server.get(PATH), Some(first));
@@ -318,7 +331,7 @@ mod tests {
         assert!(made.expect("made"));
         assert!(!applier.is_taken("ConfigMap", "wan", "news-ks"));
 
-        // After the look, ours goes and theirs comes.
+        // A third party replaces the operator's object after its metadata was read.
         let seen = metadata(&server.get(PATH).expect("ours"));
         let second = server.put(PATH, of_somebody_else());
         let refused = applier.ensure(&wanted("1", "y"), Some(&seen)).await;
@@ -344,7 +357,7 @@ mod tests {
         let changed = applier.ensure(&wanted("1", "y"), Some(&seen)).await;
         assert!(changed.expect("changed"));
         assert_eq!(server.requests(), [format!("PATCH {PATH}")]);
-        // The watch lags behind.
+        // The metadata from the watch is now stale.
         let changed = applier.ensure(&wanted("1", "z"), Some(&seen)).await;
         assert!(changed.expect("changed"));
         assert_eq!(server.get(PATH).expect("ours")["data"]["file"], "z");

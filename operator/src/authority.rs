@@ -1,8 +1,8 @@
-//! The two authorities of a group, and the certificates they issue.
+//! The two CAs of a group, and the certificates they issue.
 //!
-//! One authority is for TLS among key servers and their administrators, the other for members and key servers in IKE.
-//! Their keys are in one Secret in the operator's own namespace, so that who may read the Secrets of the group's
-//! namespace can issue nothing.
+//! The TLS CA certifies key servers and their administrators. The IKE CA certifies members and key
+//! servers. Both keys are stored in one Secret in the operator's namespace, so read access to
+//! Secrets in the group's namespace is not enough to issue certificates.
 
 mod issue;
 mod present;
@@ -25,70 +25,73 @@ use zeroize::Zeroizing;
 pub use issue::{Authority, IssueError, Issued, Purpose, Subject, requested_name};
 pub use present::present;
 
-/// Longest life of a member's certificate, in seconds.
+/// Maximum lifetime of a member certificate, in seconds.
 const MEMBER_CERTIFICATE_SECONDS: u64 = 7 * 24 * 3600;
 
-/// Why no certificate was issued.
+/// An error from loading a group's CAs or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// The group's authorities were not made yet; the operator that holds the lease does it.
+    /// The leader has not created the group's CAs yet.
     #[error(
         "the authorities of group `{0}` are not made yet; wait for the operator to look after the group"
     )]
     NotMade(String),
-    /// Members of the group have no certificates, or others than the operator's.
+    /// The group's members do not use certificates issued by the operator.
     #[error("the operator issues no certificates for members of group `{0}`")]
     NotInternal(String),
-    /// The user's Secret with the certificate of key servers is not there, or not whole.
+    /// The user-provided Secret with the key server certificate is missing or has no valid
+    /// `ca.crt`.
     #[error(
         "Secret `{0}`, which the group names, must be there and hold `ca.crt`, the authorities of its certificate in PEM"
     )]
     UserSecret(String),
-    /// The Secret is there and cannot be used.
+    /// The CA Secret exists, but its content is invalid.
     #[error(
         "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore it, or delete it to make new authorities"
     )]
     Damaged { secret: String, cause: String },
     #[error(transparent)]
     Kubernetes(#[from] kube::Error),
-    /// The request or the certificate.
+    /// The CSR is invalid, or generating the certificate failed.
     #[error(transparent)]
     Issue(#[from] IssueError),
 }
 
-/// Both authorities of one group.
+/// The TLS CA and the IKE CA of one group.
 pub struct GroupAuthorities {
-    /// For TLS among key servers, the operator and administrators.
+    /// CA for TLS between key servers, the operator and administrators.
     pub tls: Authority,
-    /// For IKE: key servers and members.
+    /// CA for IKE authentication of key servers and members.
     pub ike: Authority,
 }
 
-/// What a member gets.
+/// A certificate issued to a member, with its trust anchors and renewal time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberCertificate {
-    /// Its certificate in PEM.
+    /// The member's certificate, in PEM.
     pub chain: String,
-    /// Authorities that may have issued the certificate of the group's key servers, in PEM.
+    /// CA bundle for verifying the group's key servers, in PEM.
     pub trust: String,
-    /// Seconds for which it is valid.
+    /// Lifetime of the certificate, in seconds.
     pub valid_seconds: u64,
-    /// Seconds after which it should be renewed.
+    /// Seconds after which the member should renew the certificate.
     pub renew_after_seconds: u64,
 }
 
-/// Authorities as a Secret of that identity and version had them.
+/// Parsed CAs, with the UID and resource version of the Secret they came from.
 struct Kept {
     uid: Option<String>,
     version: Option<String>,
     authorities: Arc<GroupAuthorities>,
 }
 
-/// Authorities by namespace and group.
+/// Parsed CAs, keyed by namespace and group name.
 type Known = HashMap<(String, String), Kept>;
 
-/// The authorities of all groups. Their Secret is asked for every time, because a group can be deleted and made again
-/// while another replica leads; what was made of it is kept while it is the same.
+/// Access to the CAs of all groups.
+///
+/// Every lookup fetches the CA Secret, because a group can be deleted and recreated while another
+/// replica is the leader. The parsed CAs are cached until the Secret changes.
 #[derive(Clone)]
 pub struct Authorities {
     client: Client,
@@ -97,7 +100,7 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    /// Those whose Secrets are in `namespace`, the operator's own.
+    /// Creates a store for the CA Secrets in `namespace`, the operator's own namespace.
     pub fn new(client: Client, namespace: &str) -> Self {
         Self {
             secrets: Api::namespaced(client.clone(), namespace),
@@ -106,8 +109,7 @@ impl Authorities {
         }
     }
 
-    /// The authorities of a group.
-    /// Errors: [`AuthorityError::NotMade`] when there are none yet.
+    /// Returns the CAs of a group. Fails with [`CaError::NotCreated`] if they do not exist yet.
     pub async fn get(
         &self,
         namespace: &str,
@@ -137,7 +139,7 @@ impl Authorities {
         Ok(authorities)
     }
 
-    /// The authorities of a group, made now if there are none.
+    /// Returns the CAs of a group, creating them if they do not exist.
     pub async fn get_or_make(
         &self,
         namespace: &str,
@@ -150,21 +152,21 @@ impl Authorities {
         let secret = make(namespace, group)?;
         match self.secrets.create(&PostParams::default(), &secret).await {
             Ok(_) => {}
-            // Another replica was quicker.
+            // Another replica created the Secret first.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(error) => return Err(error.into()),
         }
         self.get(namespace, group).await
     }
 
-    /// Deletes the authorities of a group, and nothing else that has the name of their Secret. It is no error when there are
-    /// none.
+    /// Deletes the CA Secret of a group, if it exists. An unrelated Secret with the same name is
+    /// left untouched.
     pub async fn delete(&self, namespace: &str, group: &str) -> Result<(), AuthorityError> {
         let name = names::authority_secret(namespace, group);
         let Some(secret) = self.secrets.get_opt(&name).await? else {
             return Ok(());
         };
-        // Somebody who gave it back by hand may have given it no type.
+        // A manually restored CA Secret may lack the type, so also check its content.
         if secret.type_.as_deref() != Some(TYPE) && read(&name, &secret).is_err() {
             tracing::warn!(
                 secret = name,
@@ -183,7 +185,8 @@ impl Authorities {
         }
     }
 
-    /// Authorities of the certificate that a user gives key servers in `secret`, in PEM with a line's end.
+    /// Reads the CA bundle from `secret`, the user-provided Secret with the key server certificate.
+    /// Returns PEM with a trailing newline.
     pub async fn of_user(&self, namespace: &str, secret: &str) -> Result<String, AuthorityError> {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let found = secrets.get_opt(secret).await?;
@@ -198,12 +201,15 @@ impl Authorities {
             .ok_or_else(|| AuthorityError::UserSecret(secret.to_owned()))
     }
 
-    /// Issues a certificate for a member of `group`. The request must ask for `identity` and nothing else. Members in pods
-    /// have it from the operator also where a user gives key servers theirs.
+    /// Issues a certificate for a member of `group`. `identity` must be the only name in the CSR.
+    /// The operator issues certificates to pods even if the user provides the key server
+    /// certificate.
     ///
-    /// The subject is [`names::member_subject`], for authorization by distinguished name.
-    /// Errors: [`AuthorityError::Issue`] when the request is not what it has to be; [`AuthorityError::NotInternal`] and
-    /// [`AuthorityError::UserSecret`] by what the group says.
+    /// The subject is [`names::member_subject`], which allows authorization by distinguished name.
+    ///
+    /// Fails with [`CaError::Issue`] if the CSR is invalid. Depending on the group's authentication
+    /// settings, it can also fail with [`CaError::IssuanceDisabled`] or
+    /// [`CaError::InvalidUserSecret`].
     pub async fn sign_member(
         &self,
         group: &GetVpnGroup,
@@ -234,7 +240,7 @@ impl Authorities {
         )?;
         let trust = match (given, &group.spec.key_servers_from) {
             (Some(secret), _) => self.of_user(&namespace, secret).await?,
-            // Key servers are certified by the authority of the group that has them.
+            // Shared key servers get their certificates from the CA of the group that hosts them.
             (None, Some(from)) => {
                 let host = self.get(&namespace, &from.group_ref.name).await?;
                 host.ike.certificate().to_owned()
@@ -250,7 +256,7 @@ impl Authorities {
     }
 }
 
-/// Type of the Secret with a group's authorities.
+/// Type of the Secret that stores a group's CAs.
 const TYPE: &str = "getvpn.dev/authority";
 const TLS_CERTIFICATE: &str = "tls.crt";
 const TLS_KEY: &str = "tls.key";
@@ -280,7 +286,7 @@ fn make(namespace: &str, group: &str) -> Result<Secret, AuthorityError> {
     Ok(secret)
 }
 
-/// An entry of a Secret; `None` when it is missing or no text.
+/// Returns a Secret's entry as a string, or `None` if the entry is missing or not UTF-8.
 pub(crate) fn secret_text(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
     let value = secret.data.as_ref()?.get(entry)?;
     String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)

@@ -1,4 +1,4 @@
-//! How long to wait after a failure: twice as long each time, and never all at the same moment.
+//! Exponential backoff with jitter.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use runtime::lock;
 
-/// After the first failure.
+/// Delay after the first failure, before jitter.
 const SHORTEST: Duration = Duration::from_secs(1);
-/// At most.
+/// Upper limit of the retry delay.
 const LONGEST: Duration = Duration::from_secs(120);
 
-/// Failures in a row of each object.
+/// Per-object backoff state: the number of consecutive failures.
 #[derive(Debug, Default)]
 pub(crate) struct BackOff {
     failures: Mutex<HashMap<u64, u32>>,
 }
 
 impl BackOff {
-    /// Counts a failure; how long to wait.
+    /// Records a failure and returns the delay before the next attempt.
     pub(crate) fn failed(&self, object: &u64) -> Duration {
         let mut failures = lock(&self.failures);
         let count = failures.entry(*object).or_default();
@@ -31,13 +31,14 @@ impl BackOff {
     }
 }
 
-/// `period`, spread by up to a tenth either way.
+/// Returns `period` with up to ±10% of random jitter.
 pub(crate) fn about(period: Duration) -> Duration {
     let random = u32::from(u8::from_le_bytes(runtime::entropy::bytes()));
     period * 9 / 10 + period * random / 1275
 }
 
-/// The pause after so many failures in a row: between half of its full length and all of it.
+/// Returns the delay after `failures` consecutive failures. `random` scales it to 50–100% of the
+/// exponential value.
 fn pause(failures: u32, random: u8) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
     let full = SHORTEST.saturating_mul(1_u32 << doublings).min(LONGEST);

@@ -1,5 +1,5 @@
-//! Tells the API server and the namespaces with injection which authority the operator's endpoints have, and where they
-//! are.
+//! Publishes the CA bundle of the operator's endpoints in the webhook configuration. Namespaces
+//! with injection get the bundle and the enrolment address in a ConfigMap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,33 +23,36 @@ use crate::error::{Doing as _, Error};
 use crate::serving::Serving;
 use crate::store::Objects;
 
-/// How often everything is looked at, beside when something changes.
+/// Interval at which the CA bundle is reconciled even if nothing changed.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How often while a namespace is not known yet: nobody tells when it is.
+/// Polling interval while a namespace has not been listed yet, because no event signals when it
+/// has.
 const SOON: Duration = Duration::from_secs(10);
-/// Field manager of the one field of the webhook configuration that the operator writes.
+/// Field manager for `caBundle`, the only field of the webhook configuration that the operator
+/// writes.
 const MANAGER: &str = "getvpn-operator/ca-bundle";
 
-/// Keeps both told, for ever.
+/// Runs the loop that keeps the webhook configuration and the enrolment ConfigMaps up to date.
 pub async fn keep(context: Context, serving: Serving, applier: Applier) {
     let mut touched = context.stores.namespaces.as_ref().map(Objects::touched);
     let mut authority = serving.authority.clone();
     let back_off = BackOff::default();
     loop {
         let pem = authority.borrow_and_update().clone();
-        // Asked first: a namespace that becomes known meanwhile may have been left out.
+        // Check before publishing, because a namespace that finishes syncing during the publish may
+        // be skipped.
         let awaited = awaits_namespaces(&context);
         let errors = tell(&context, &applier, &pem).await;
         for error in &errors {
             tracing::warn!(%error, "cannot publish the operator's endpoints in every namespace; retrying");
         }
-        // Nobody tells when a name becomes free, either.
+        // No event signals that a name conflict was resolved, so poll in that case too.
         let taken = |error: &Error| matches!(error, Error::Foreign(_));
         let awaited = awaited || errors.iter().any(taken);
         let pause = pause(&back_off, errors.is_empty(), awaited);
         let namespaces = async {
             match &mut touched {
-                // Falling behind is a change like any other.
+                // Treat a lagged receiver like a namespace change.
                 Some(touched) => drop(touched.recv().await),
                 None => std::future::pending().await,
             }
@@ -62,8 +65,8 @@ pub async fn keep(context: Context, serving: Serving, applier: Applier) {
     }
 }
 
-/// How long to wait after all were `told`, or not, and while a namespace is `awaited`. One that always refuses must not
-/// make others wait longer.
+/// Returns the delay before the next publish. The backoff is capped at the regular interval, so
+/// that a namespace that always fails does not delay the other namespaces.
 fn pause(back_off: &BackOff, told: bool, awaited: bool) -> Duration {
     let longest = if awaited { SOON } else { PERIOD };
     if told {
@@ -74,13 +77,14 @@ fn pause(back_off: &BackOff, told: bool, awaited: bool) -> Duration {
     }
 }
 
-/// Whether objects of a namespace that is looked after were not listed yet.
+/// Returns whether any watched namespace has not completed its initial list.
 fn awaits_namespaces(context: &Context) -> bool {
     let mut watched = context.arguments.watch_namespaces.iter();
     watched.any(|namespace| !context.stores.knows(namespace))
 }
 
-/// Tells everybody who can be told. What went wrong with the others.
+/// Publishes the CA bundle to the webhook configuration and all namespaces with injection.
+/// Continues after a failure and returns all errors.
 pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) -> Vec<Error> {
     let mut errors = Vec::new();
     if context.arguments.webhook == Switch::Enabled {
@@ -103,14 +107,14 @@ pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) 
     errors
 }
 
-/// Fills in `caBundle`.
+/// Sets `caBundle` in the MutatingWebhookConfiguration.
 async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), Error> {
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
     let found = api
         .get_opt(name)
         .await
         .doing(|| format!("read MutatingWebhookConfiguration {name}"))?;
-    // Without it nobody calls: the chart was installed so.
+    // The chart was installed without the webhook configuration, so there is nothing to patch.
     let Some(found) = found else { return Ok(()) };
     let wanted = ByteString(authority.as_bytes().to_vec());
     let webhooks = found.webhooks.unwrap_or_default();
@@ -118,7 +122,7 @@ async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), E
     if webhooks.iter().all(knows) {
         return Ok(());
     }
-    // All of them: what is not named any more is taken away.
+    // List every webhook, because server-side apply removes `caBundle` from those that are omitted.
     let webhooks: Vec<_> = webhooks
         .iter()
         .map(|webhook| json!({"name": webhook.name, "clientConfig": {"caBundle": wanted}}))
@@ -137,14 +141,15 @@ async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), E
     Ok(())
 }
 
-/// Address and port of the enrolment endpoint; none while there is no Service for it.
+/// Returns the address and port of the enrolment endpoint, or `None` if its Service does not exist
+/// yet.
 async fn endpoint(context: &Context) -> Result<Option<String>, Error> {
     let own = &context.arguments.namespace;
     let service = api::read(&context.client, "Service", own, names::ENROLMENT_SERVICE).await?;
     Ok(service.as_ref().and_then(address))
 }
 
-/// Address and port of a Service.
+/// Returns the cluster IP and first port of a Service.
 fn address(service: &Service) -> Option<String> {
     let spec = service.spec.as_ref()?;
     let address: std::net::IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
@@ -152,7 +157,7 @@ fn address(service: &Service) -> Option<String> {
     Some(std::net::SocketAddr::new(address, port).to_string())
 }
 
-/// Writes the ConfigMap by which pods of a namespace find the enrolment endpoint.
+/// Applies the ConfigMap that pods in `namespace` use to find and verify the enrolment endpoint.
 async fn announce(
     context: &Context,
     applier: &Applier,
@@ -178,7 +183,8 @@ async fn announce(
     applier.ensure_watched(&object, watched).await
 }
 
-/// Namespaces whose pods get sidecars, and that of the agents of nodes.
+/// Returns the namespaces with injection, plus the namespace of the node agents if they are
+/// enabled.
 pub(crate) fn injected(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
     let agents = (arguments.node_agents == Switch::Enabled).then(|| arguments.namespace.clone());
@@ -189,7 +195,8 @@ pub(crate) fn injected(context: &Context) -> Vec<String> {
 
 fn with_label(context: &Context) -> Vec<String> {
     let Some(namespaces) = &context.stores.namespaces else {
-        // Labels cannot be read: all that are looked after, and there.
+        // The operator cannot read namespace labels, so use every watched namespace that has been
+        // listed.
         let mut watched = context.arguments.watch_namespaces.clone();
         watched.retain(|namespace| context.stores.knows(namespace));
         return watched;
@@ -215,8 +222,8 @@ mod tests {
     use crate::cli::Arguments;
     use crate::metrics::Metrics;
 
-    /// An API server without objects but one Service, which takes no ConfigMap in the namespace `full` and lists nothing
-    /// of the namespace `gone`.
+    /// Simulates an API server whose only object is the enrolment Service. It rejects patches in
+    /// the namespace `full` and all requests in the namespace `gone`.
     async fn answer(method: Method, uri: Uri) -> (StatusCode, Json<Value>) {
         let path = uri.path();
         let refused = path.contains("/namespaces/gone/")

@@ -1,9 +1,9 @@
-//! Certificates for members outside of pods: answers every `CertificateSigningRequest` for our signer
-//! ([`crds::signer`]).
+//! Issues certificates to members outside of pods by handling every `CertificateSigningRequest`
+//! (CSR) for the getvpn signer ([`crds::signer`]).
 //!
-//! The API server writes into a request who made it. Whether they may have the certificate is asked of the API server too,
-//! so that the roles of the cluster decide. What was decided stands in the request, in an Event on the GroupMember, in the
-//! log and in the metrics.
+//! The API server records the requesting user in each CSR. The operator authorizes that user with a
+//! SubjectAccessReview, so cluster RBAC controls issuance. The decision is recorded in the CSR, in
+//! an Event on the GroupMember, in the log and in the metrics.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -32,15 +32,15 @@ use crate::error::{Doing as _, Error};
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
 
-/// How soon a request that could not be answered is looked at again.
+/// Delay before retrying a CSR whose processing failed.
 const RETRY: Duration = Duration::from_secs(3);
 
-/// Answers requests for as long as this replica acts. `certified` hears namespace and name of each GroupMember that has a
-/// certificate now: its status is to say so.
+/// Handles CSRs while this replica is the leader. Calls `on_issued` with the namespace and name of
+/// each GroupMember that received a certificate, so that its status can be updated.
 pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
     let requests = &context.stores.certificate_requests;
     let mut touched = requests.touched();
-    // The watch may show a request as it was before our answer.
+    // Track handled CSRs, because the watch cache may still show them as pending.
     let mut answered: HashSet<String> = HashSet::new();
     loop {
         let all = requests.all();
@@ -64,7 +64,7 @@ pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
             }
         }
         tokio::select! {
-            // Whatever happened, everything is looked at.
+            // Rescan all CSRs after any watch event, including a lagged receiver.
             _ = touched.recv() => {}
             () = tokio::time::sleep(RETRY), if failed => {}
         }
@@ -77,7 +77,7 @@ fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
     conditions.any(|condition| condition.type_ == kind)
 }
 
-/// Whether a request has no answer yet.
+/// Returns whether the CSR has not been issued, denied or marked as failed yet.
 fn is_open(request: &CertificateSigningRequest) -> bool {
     let status = request.status.as_ref();
     let issued = status.is_some_and(|status| status.certificate.is_some());
@@ -104,7 +104,7 @@ async fn answer(
     };
     let scopes = &context.arguments.watch_namespaces;
     if !scopes.is_empty() && !scopes.contains(&wanted.namespace) {
-        // Another operator looks after it.
+        // This operator does not watch the namespace, so leave the CSR to another installation.
         return Ok(());
     }
     let member: Option<GroupMember> = now(context, &wanted.namespace, &wanted.member).await?;
@@ -133,7 +133,7 @@ async fn answer(
     let authorities = &context.authorities;
     match authorities.sign_member(group, &pem, &identity).await {
         Ok(issued) => {
-            // From now on the name is not for pods.
+            // Reserve the identity for the gateway, so that a pod with the same name cannot enrol.
             lock(&context.gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             certified(&wanted.namespace, &wanted.member);
             reply.issue(&identity, &issued).await
@@ -146,7 +146,8 @@ async fn answer(
     }
 }
 
-/// An object as it is now: it may have been made a moment before the request.
+/// Fetches an object from the API server, ignoring it if it is being deleted. The watch cache may
+/// not have an object that was created just before the CSR.
 async fn now<K: Namespaced>(
     context: &Context,
     namespace: &str,
@@ -162,7 +163,8 @@ async fn now<K: Namespaced>(
     Ok(found.find(|object| object.meta().deletion_timestamp.is_none()))
 }
 
-/// Whether the roles of the cluster let whoever made the request have certificates of the GroupMember.
+/// Returns whether RBAC allows the user who created the CSR to obtain certificates for the
+/// GroupMember.
 async fn allowed(
     context: &Context,
     request: &CertificateSigningRequest,
@@ -196,11 +198,11 @@ async fn allowed(
     Ok(answer.status.is_some_and(|status| status.allowed))
 }
 
-/// The answer to one request.
+/// Writes the decision on one CSR.
 struct Reply<'a> {
     context: &'a Context,
     request: &'a CertificateSigningRequest,
-    /// The GroupMember that it is for, if there is one.
+    /// The GroupMember that the CSR is for, if it exists.
     member: Option<&'a GroupMember>,
 }
 
@@ -225,7 +227,7 @@ impl Reply<'_> {
     }
 
     async fn refuse(&self, refusal: &Refusal) -> Result<(), Error> {
-        // What somebody approved cannot be denied any more.
+        // An approved CSR can no longer be denied, so mark it as failed instead.
         let approved = has(self.request, "Approved");
         let verdict = if approved { "Failed" } else { "Denied" };
         self.conclude(verdict, refusal.reason, &refusal.message)
@@ -234,7 +236,7 @@ impl Reply<'_> {
         Ok(())
     }
 
-    /// Adds a condition to a request; nobody may have changed it since it was looked at.
+    /// Adds a condition to the CSR. Fails with a conflict if the CSR changed since it was read.
     async fn conclude(&self, kind: &str, reason: &str, message: &str) -> Result<(), Error> {
         let request = self.request;
         let status = request.status.clone().unwrap_or_default();
@@ -261,7 +263,8 @@ impl Reply<'_> {
         Ok(())
     }
 
-    /// Tells what was decided; `refused` is why it was refused.
+    /// Records the decision in the metrics, the log and an Event. `rejection_reason` is `None` if a
+    /// certificate was issued.
     async fn tell(&self, refused: Option<&'static str>, message: &str) {
         let (context, request) = (self.context, self.request);
         let label = EnrolmentLabel {
@@ -284,7 +287,7 @@ impl Reply<'_> {
     }
 }
 
-/// The time in so many seconds, as Kubernetes writes it.
+/// Formats the time `seconds` from now as a Kubernetes timestamp.
 fn after(seconds: u64) -> String {
     let now = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
     let time = time_from_millis(now.saturating_add(seconds.saturating_mul(1000)));

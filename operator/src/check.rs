@@ -1,4 +1,4 @@
-//! `operator check`: is an installation whole? What `helm test` runs.
+//! The `operator check` subcommand, which `helm test` runs to verify an installation.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,16 +18,17 @@ use tokio_rustls::TlsConnector;
 
 use crate::cli::{Arguments, Switch};
 
-/// How long one question may take: an installation that has just been made may need some seconds.
+/// Timeout of one check, including retries. A fresh installation may need several seconds to become
+/// ready.
 const PATIENCE: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_millis(500);
-/// Ports of the two Services, as in the chart.
+/// Ports of the webhook and enrolment Services. They must match the Helm chart.
 const WEBHOOK_PORT: u16 = 443;
 const ENROLMENT_PORT: u16 = 10251;
 const API: &str = "getvpn.dev/v1alpha1";
 
-/// Asks for every part of the installation in the namespace that the arguments name, and prints a line for each.
-/// Fails when a part is missing or does not answer within twenty seconds; its line says why.
+/// Checks each component installed in the operator's namespace and prints one result line per
+/// check. Fails if a component is missing or does not respond within 20 seconds.
 pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
     let installation = Installation {
         client,
@@ -60,7 +61,7 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks until the answer is good or patience ends.
+/// Retries `check` until it succeeds or `CHECK_TIMEOUT` expires.
 async fn again<F: Future<Output = anyhow::Result<()>>>(ask: impl Fn() -> F) -> anyhow::Result<()> {
     let mut last = String::from("nothing was heard");
     let deadline = runtime::clock::now() + PATIENCE;
@@ -94,7 +95,7 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// The authority of the operator's endpoints, in PEM.
+    /// Reads the CA bundle of the operator's endpoints, in PEM.
     async fn authority(&self) -> anyhow::Result<Vec<u8>> {
         let name = rbac::SERVING_SECRET;
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
@@ -128,7 +129,8 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// Whether somebody with a certificate of the authority answers behind a Service.
+    /// Checks that the Service accepts a TLS connection and presents a certificate from the
+    /// operator's CA.
     async fn answers(&self, service: &str, port: u16) -> anyhow::Result<()> {
         let host = names::service_host(service, self.namespace);
         let trusted = pem::certificates(&self.authority().await?, "ca.crt")?;

@@ -1,4 +1,4 @@
-//! The command line of the operator.
+//! Command-line arguments of the operator.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ use operator_core::key_server::admission::Admission;
 use operator_core::traces::Collector;
 use runtime::logging::LogArguments;
 
-/// Operator of GET VPN groups: key servers, policy and members in a Kubernetes cluster.
+/// Kubernetes operator for GET VPN groups: manages key servers, policy and members.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "operator", version = runtime::version::text(), about)]
 pub struct Arguments {
-    /// Namespace of the operator itself: its lease, the private keys of the groups' authorities
+    /// Namespace the operator runs in; holds its Lease and the private keys of the groups' CAs
     #[arg(long, env = "GETVPN_NAMESPACE", default_value = "getvpn-system")]
     pub namespace: String,
-    /// Namespace to serve; repeat it for several, omit it for all
+    /// Namespace to watch; repeat for several namespaces, omit to watch all
     #[arg(
         long = "watch-namespace",
         env = "GETVPN_WATCH_NAMESPACES",
@@ -24,7 +24,7 @@ pub struct Arguments {
         value_name = "NAMESPACE"
     )]
     pub watch_namespaces: Vec<String>,
-    /// Name of the operator's own pod: its name in the lease and in Events
+    /// Name of the operator's pod; identifies this replica in the Lease and in Events
     #[arg(
         long,
         env = "GETVPN_POD_NAME",
@@ -32,11 +32,11 @@ pub struct Arguments {
         value_name = "NAME"
     )]
     pub pod_name: String,
-    /// Default image of key servers
+    /// Default key server image
     #[arg(long, env = "GETVPN_KEY_SERVER_IMAGE", default_value_t = default_image("keyserver"), value_name = "IMAGE")]
     pub key_server_image: String,
-    /// Repository of images that groups may name for their key servers, beside that of `--key-server-image`; `*` for any.
-    /// Repeat it for several
+    /// Image repository that groups may use for their key servers, in addition to that of
+    /// `--key-server-image`; `*` allows any. Can be repeated
     #[arg(
         long = "admitted-image",
         env = "GETVPN_ADMITTED_IMAGES",
@@ -44,12 +44,14 @@ pub struct Arguments {
         value_name = "REPOSITORY"
     )]
     pub admitted_images: Vec<String>,
-    /// Whether groups are refused that name another image, a Secret whose certificate is not for their key servers, or an
-    /// authority of their own without `subjects`. If not, they are served, and their condition says it. `auto`: where the
-    /// operator was first installed by a version that has this flag
+    /// Whether to reject groups that use an image that is not admitted, a Secret whose certificate
+    /// is not for their key servers, or their own CA without `subjects`. If disabled, such groups
+    /// are served, and a condition reports the problem. `auto` enables this if the operator was
+    /// first installed with a version that has this flag
     #[arg(long, env = "GETVPN_RESTRICT_GROUPS", value_enum, default_value_t = Restriction::Auto)]
     pub restrict_groups: Restriction,
-    /// Secret with credentials for the image of key servers, which is in the namespace of each group; repeat it for several
+    /// Pull Secret for the key server image; must exist in the namespace of each group. Can be
+    /// repeated
     #[arg(
         long = "image-pull-secret",
         env = "GETVPN_IMAGE_PULL_SECRETS",
@@ -57,15 +59,16 @@ pub struct Arguments {
         value_name = "NAME"
     )]
     pub image_pull_secrets: Vec<String>,
-    /// Image of the sidecar that is put into pods
+    /// Image of the sidecar that is injected into pods
     #[arg(long, env = "GETVPN_SIDECAR_IMAGE", default_value_t = default_image("gm-sidecar"), value_name = "IMAGE")]
     pub sidecar_image: String,
-    /// When nodes pull the two images above: `Never` where they are on every node. Images that groups name are pulled where
-    /// they are missing
+    /// Pull policy for the default key server image and the sidecar image; use `Never` if they are
+    /// preloaded on every node. Images set by a group use `IfNotPresent`
     #[arg(long, env = "GETVPN_IMAGE_PULL_POLICY", default_value = "IfNotPresent", value_parser = ["Always", "IfNotPresent", "Never"], value_name = "POLICY")]
     pub image_pull_policy: String,
-    /// Where the sidecar's TUN device comes from: `HostPath` mounts the node's, `Runtime` leaves it to the container
-    /// runtime, anything else is the resource of a device plugin, such as `example.com/tun`
+    /// Source of the sidecar's TUN device: `HostPath` mounts the node's device, `Runtime` relies on
+    /// the container runtime, and any other value is a device plugin resource, such as
+    /// `example.com/tun`
     #[arg(
         long,
         env = "GETVPN_TUN_DEVICE",
@@ -73,14 +76,14 @@ pub struct Arguments {
         value_name = "SOURCE"
     )]
     pub tun_device: TunDevice,
-    /// ConfigMap whose entry `ca.crt` has the authorities of the certificate of the collector of traces, in the namespace of each
-    /// group; without it key servers and sidecars trust public ones
+    /// ConfigMap, in the namespace of each group, whose `ca.crt` is the CA bundle for verifying the
+    /// trace collector; if unset, key servers and sidecars trust public CAs
     #[arg(long, env = "GETVPN_TRACES_AUTHORITIES", value_name = "CONFIGMAP")]
     pub traces_authorities: Option<String>,
-    /// Whether nodes have agents, which run the members of pods with `placement: Node`
+    /// Whether node agents are deployed; they run the members of pods with `placement: Node`
     #[arg(long, env = "GETVPN_NODE_AGENTS", value_enum, default_value_t = Switch::Disabled)]
     pub node_agents: Switch,
-    /// Where probes and metrics are served
+    /// Listen address for health probes and metrics
     #[arg(
         long,
         env = "GETVPN_METRICS_LISTEN",
@@ -88,10 +91,10 @@ pub struct Arguments {
         value_name = "ADDRESS:PORT"
     )]
     pub metrics_listen: SocketAddr,
-    /// Whether the admission webhook is served
+    /// Whether to serve the admission webhook
     #[arg(long, env = "GETVPN_WEBHOOK", value_enum, default_value_t = Switch::Enabled)]
     pub webhook: Switch,
-    /// Where the admission webhook is served
+    /// Listen address of the admission webhook
     #[arg(
         long,
         env = "GETVPN_WEBHOOK_LISTEN",
@@ -99,14 +102,15 @@ pub struct Arguments {
         value_name = "ADDRESS:PORT"
     )]
     pub webhook_listen: SocketAddr,
-    /// PEM file with the authorities of the API server's client certificate; with it the webhook accepts no other client.
-    /// The API server presents a certificate if its `AdmissionConfiguration` names one
+    /// PEM file with the CA bundle for the API server's client certificate; if set, the webhook
+    /// rejects all other clients. The API server presents a certificate only if its
+    /// `AdmissionConfiguration` specifies one
     #[arg(long, env = "GETVPN_WEBHOOK_CLIENT_AUTHORITY", value_name = "FILE")]
     pub webhook_client_authority: Option<PathBuf>,
-    /// Whether the enrolment endpoint of members is served
+    /// Whether to serve the member enrolment endpoint
     #[arg(long, env = "GETVPN_ENROLMENT", value_enum, default_value_t = Switch::Enabled)]
     pub enrolment: Switch,
-    /// Where the enrolment endpoint of members is served
+    /// Listen address of the member enrolment endpoint
     #[arg(
         long,
         env = "GETVPN_ENROLMENT_LISTEN",
@@ -114,28 +118,29 @@ pub struct Arguments {
         value_name = "ADDRESS:PORT"
     )]
     pub enrolment_listen: SocketAddr,
-    /// Whether only the holder of a lease changes the cluster; needed with more than one replica
+    /// Whether to elect a leader, so that only one replica modifies the cluster; required with more
+    /// than one replica
     #[arg(long, env = "GETVPN_LEADER_ELECTION", value_enum, default_value_t = Switch::Enabled)]
     pub leader_election: Switch,
     /// Seconds after which another replica may take over a lease that was not renewed
     #[arg(long, env = "GETVPN_LEASE_DURATION_SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u32).range(5..=300), value_name = "SECONDS")]
     pub lease_duration_seconds: u32,
-    /// Objects of one kind that are reconciled at the same time
+    /// Maximum number of concurrent reconciles per resource kind
     #[arg(long, env = "GETVPN_MAX_CONCURRENT_RECONCILES", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "COUNT")]
     pub max_concurrent_reconciles: u16,
-    /// Kubeconfig file; without it the cluster the operator runs in, or $KUBECONFIG
+    /// Kubeconfig file; defaults to the in-cluster configuration or $KUBECONFIG
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// How to log.
+    /// Logging options.
     #[command(flatten)]
     pub log: LogArguments,
-    /// What to do instead of operating.
+    /// Subcommand to run instead of the operator.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
 impl Arguments {
-    /// Who gets the traces of key servers and sidecars, if anybody.
+    /// Returns the trace collector for key servers and sidecars, if one is configured.
     pub fn collector(&self) -> Option<Collector> {
         let authorities = self.traces_authorities.clone();
         Some(Collector {
@@ -144,7 +149,8 @@ impl Arguments {
         })
     }
 
-    /// What groups may ask for. `is_new` says whether the installation was made by a version that restricts groups.
+    /// Returns the admission policy for groups. `is_new_installation` is true if the operator was
+    /// first installed with a version that restricts groups.
     pub fn admission(&self, is_new: bool) -> Admission {
         Admission {
             images: self.admitted_images.clone(),
@@ -157,34 +163,34 @@ impl Arguments {
     }
 }
 
-/// What to do instead of operating.
+/// Subcommands that run instead of the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
 pub enum Command {
-    /// Check that an installation is complete, one line for each part; `helm test` runs it
+    /// Verify the installation and print one line per check; used by `helm test`
     Check,
 }
 
-/// Whether a part runs.
+/// Value of a flag that enables or disables a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// It runs.
+    /// Enable the feature.
     Enabled,
-    /// It does not.
+    /// Disable the feature.
     Disabled,
 }
 
-/// Whether groups are kept to what is admitted.
+/// Value of `--restrict-groups`: when to reject groups that violate the admission policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Restriction {
-    /// In new installations.
+    /// Restrict groups in new installations only.
     Auto,
-    /// Always.
+    /// Always restrict groups.
     Enabled,
-    /// Never.
+    /// Never restrict groups.
     Disabled,
 }
 
-/// The image that belongs to this version.
+/// Returns the image reference for `name`, tagged with the operator's version.
 fn default_image(name: &str) -> String {
     format!("getvpn/{name}:{}", runtime::version::number())
 }

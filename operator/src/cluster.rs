@@ -1,18 +1,19 @@
-//! What the operator's own pod shows of the cluster: where its name servers and its API server are.
+//! Discovers the cluster's DNS and API server addresses from the operator's own pod.
 
 use std::net::IpAddr;
 
-/// Addresses that every pod of the cluster may need.
+/// Addresses of cluster services that any pod may need to reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
-    /// The name servers that the operator's own pod was given.
+    /// DNS servers from the `/etc/resolv.conf` of the operator's pod.
     pub name_servers: Vec<IpAddr>,
-    /// The API server as pods are told of it.
+    /// API server address from `KUBERNETES_SERVICE_HOST` and `KUBERNETES_SERVICE_PORT`.
     pub api_servers: Vec<(IpAddr, u16)>,
 }
 
 impl Cluster {
-    /// As this process sees it. Outside of a pod both are unknown, unless the environment says so.
+    /// Reads the addresses from the environment and `/etc/resolv.conf`. Both lists are empty if
+    /// `KUBERNETES_SERVICE_HOST` is unset, as is usual outside a pod.
     pub fn around_this_process() -> Self {
         let variable = |name: &str| std::env::var(name).ok();
         let host = variable("KUBERNETES_SERVICE_HOST");
@@ -34,7 +35,7 @@ fn api_server(host: Option<&str>, port: Option<&str>) -> Option<(IpAddr, u16)> {
     Some((host?.parse().ok()?, port?.parse().ok()?))
 }
 
-/// The `nameserver` lines of resolv.conf(5).
+/// Parses the `nameserver` lines of resolv.conf(5).
 fn name_servers(text: &str) -> Vec<IpAddr> {
     text.lines()
         .filter_map(|line| line.strip_prefix("nameserver"))

@@ -1,4 +1,4 @@
-//! What every part of the operator shares.
+//! State shared by all components of the operator.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -18,35 +18,37 @@ use crate::reports::Reports;
 use crate::stores::Stores;
 use crate::unmarked::Unmarked;
 
-/// What every part of the operator shares. Clones share everything.
+/// Clients, caches and settings shared by all components of the operator. Clones share the same
+/// state.
 #[derive(Clone)]
 pub struct Context {
     pub client: Client,
     pub arguments: Arguments,
-    /// Objects of the cluster.
+    /// Watch caches of cluster objects.
     pub stores: Stores,
-    /// What follows from the objects of each namespace.
+    /// Cached validation results for each namespace.
     pub judgements: Judgements,
-    /// Pods that have no part in a group.
+    /// Pods that belong to no group and are therefore not watched.
     pub unmarked: Unmarked,
-    /// What members said about themselves.
+    /// Status reports received from members.
     pub reports: Reports,
     /// The feeds that this replica serves as the leader, by `NAMESPACE/NAME` of the group.
     pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
-    /// GroupMembers, by `metadata.uid`, for which this replica issued certificates of gateways, until their status says so.
+    /// UIDs of the GroupMembers for which this replica has issued a gateway certificate that their
+    /// status does not record yet.
     pub gateways: Arc<Mutex<HashSet<String>>>,
     pub authorities: Authorities,
-    /// Events on users' objects.
+    /// Publishes Kubernetes Events on user resources.
     pub events: Events,
     /// Readiness of this process.
     pub health: Health,
     pub metrics: Metrics,
-    /// What the operator's own pod shows of the cluster.
+    /// The cluster's DNS and API server addresses.
     pub cluster: Cluster,
 }
 
 impl Context {
-    /// Starts all watches as `tasks`.
+    /// Creates the context and spawns all watches on `tasks`.
     pub fn start(
         client: Client,
         arguments: Arguments,

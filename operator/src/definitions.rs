@@ -1,11 +1,13 @@
-//! Whether the API server judges pods by GroupMembers yet.
+//! Waits until the API server's admission plugins have discovered the GroupMember CRD.
 //!
-//! Its admission plug-ins look for new kinds every 30 seconds. Until they know GroupMembers they refuse every pod in a
-//! namespace with injection, and owner references to groups. An operator that is ready only then lets `helm install --wait`
-//! end when pods can be made.
+//! The plugins refresh their discovery data every 30 seconds. Until then, they reject every pod in
+//! a namespace with injection, as well as owner references to groups. The operator delays its
+//! readiness so that `helm install --wait` returns only when pods can be created.
 //!
-//! It asks: the chart has an admission policy for a Lease that nobody ever makes, with GroupMembers as its parameters. Several
-//! API servers look at different moments, and only one of them answers: then all that helps is to wait as long as it can take.
+//! To detect discovery, the operator creates a Lease in dry-run mode. The chart has an admission
+//! policy for that Lease with GroupMembers as its parameters. Multiple API servers refresh at
+//! different times and a probe reaches only one, so in that case the operator waits for the full
+//! interval.
 
 use std::time::Duration;
 
@@ -18,17 +20,18 @@ use kube::{Api, Client};
 use operator_core::key_server::build::owner;
 use operator_core::rbac;
 
-/// How long after its definition a kind is known everywhere: the period of the API server, and moments until it serves the
-/// kind and has listed its objects.
+/// Time after which every API server has discovered a new CRD: the 30-second refresh interval, plus
+/// a margin for serving and listing the resource.
 const KNOWN_AFTER: Duration = Duration::from_secs(35);
 const RETRY: Duration = Duration::from_secs(1);
-/// A new policy holds after a second: one answer may be older.
+/// Number of consecutive probes that must succeed. A new admission policy takes a second to apply,
+/// so a single success may predate it.
 const ANSWERS: u32 = 2;
-/// Name of the Lease that the policy is for.
+/// Name of the dry-run Lease that the chart's admission policy matches.
 const QUESTION: &str = "getvpn-definitions";
 
-/// Waits until GroupMembers are known: as the API server says, or because they were defined long ago. `namespace` is the
-/// operator's own.
+/// Waits until probes show that the GroupMember CRD was discovered, or until the CRD is older than
+/// `MAX_DISCOVERY_DELAY`. `namespace` is the operator's namespace.
 pub async fn known(client: &Client, namespace: &str) {
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     let mut answers = 0;
@@ -46,7 +49,8 @@ pub async fn known(client: &Client, namespace: &str) {
                     }
                 }
             }
-            // Roles made by hand may lack the right. Then pods are refused for a moment, and made again.
+            // Custom RBAC roles may lack this permission. Skip the wait: pods are rejected only
+            // briefly, and their creation is retried.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::debug!("no permission to read the definition of GroupMembers");
                 return;
@@ -57,7 +61,8 @@ pub async fn known(client: &Client, namespace: &str) {
     }
 }
 
-/// Whether the one API server that there is knows GroupMembers and groups where it judges other objects. Nothing is made.
+/// Returns whether the admission plugins have discovered GroupMember and GetVpnGroup, using a
+/// dry-run create. Returns `false` unless the cluster has exactly one API server.
 async fn is_judged(client: &Client, namespace: &str) -> bool {
     if !is_alone(client).await {
         return false;
@@ -87,7 +92,8 @@ async fn is_judged(client: &Client, namespace: &str) -> bool {
     }
 }
 
-/// Whether requests go to one API server, whichever connection they take.
+/// Returns whether the `kubernetes` Service has exactly one endpoint, so that all requests reach
+/// the same API server.
 async fn is_alone(client: &Client) -> bool {
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
     let own = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
@@ -98,7 +104,7 @@ async fn is_alone(client: &Client) -> bool {
     endpoints.flat_map(|endpoint| &endpoint.addresses).count() == 1
 }
 
-/// Since when the API server serves the kind, in time since 1970.
+/// Returns when the CRD became `Established`, as a duration since the Unix epoch.
 fn established(definition: &CustomResourceDefinition) -> Option<Duration> {
     let conditions = definition.status.as_ref()?.conditions.as_ref()?;
     let established = conditions
@@ -108,7 +114,7 @@ fn established(definition: &CustomResourceDefinition) -> Option<Duration> {
     u64::try_from(since).ok().map(Duration::from_secs)
 }
 
-/// How long to wait still. Clocks may differ: never longer than if it had been defined now.
+/// Returns the remaining wait time. Even with clock skew, it never exceeds `MAX_DISCOVERY_DELAY`.
 fn left(established: Duration, now: Duration) -> Duration {
     KNOWN_AFTER.saturating_sub(now.saturating_sub(established))
 }

@@ -1,4 +1,4 @@
-//! Why work on an object did not succeed, and whether trying again can help.
+//! Reconcile errors, and their classification as transient or permanent.
 
 use crds::admin::client::ClientError;
 use kube::runtime::finalizer;
@@ -6,38 +6,39 @@ use operator_core::key_server::ownership::{self, Foreign};
 
 use crate::authority::AuthorityError;
 
-/// How the words for resizing a volume begin.
+/// Prefix of the operation text in PVC expansion errors, used to recognize those errors.
 pub(crate) const GROW: &str = "let volume claim";
 
-/// Why a reconciliation failed.
+/// An error from reconciling an object.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{what}: {}", words(.source))]
     Kubernetes { what: String, source: kube::Error },
-    /// The authorities of a group.
+    /// Loading a group's CAs or issuing a certificate failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error("{what}: {source}")]
     KeyServer { what: String, source: ClientError },
-    /// Credentials for the admin API.
+    /// The operator's client credentials for the admin API could not be created.
     #[error("the operator's own certificate for the key servers: {0}")]
     Credentials(String),
-    /// A Secret that a user provides.
+    /// A user-provided Secret is missing or invalid.
     #[error("{0}")]
     UserSecret(String),
-    /// Objects of somebody else that have names which the operator needs.
+    /// Third-party objects have names that the operator needs.
     #[error("{}", ownership::explain(.0))]
     Foreign(Vec<Foreign>),
-    /// What must never be made again is missing.
+    /// Data that must never be regenerated, such as the sealing key, is missing.
     #[error("{0}")]
     Irreplaceable(String),
-    /// Something that the status tells about, and that is tried again.
+    /// A transient failure that is reported in the status and retried.
     #[error("{0}")]
     Retried(String),
-    /// Something that the status tells about, and that somebody has to mend. All else goes on.
+    /// A failure that is reported in the status and needs manual intervention. The other reconcile
+    /// steps still run.
     #[error("{0}")]
     Stalled(String),
-    /// A namespace whose objects may not be listed.
+    /// The operator lacks permission to list objects in this namespace.
     #[error(
         "objects of namespace `{0}` may not be listed, so nothing is done there; if it is still wanted, upgrade the chart with its roles"
     )]
@@ -46,7 +47,7 @@ pub enum Error {
     Finalizer(#[source] Box<finalizer::Error<Error>>),
 }
 
-/// What the API server says, or why it says nothing.
+/// Formats the API server's error response, or the client error if there was no response.
 fn words(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => crds::answer::words(status),
@@ -63,9 +64,9 @@ impl From<finalizer::Error<Error>> for Error {
     }
 }
 
-/// Says what was done when the API server refused it.
+/// Extension trait that adds the failed operation to a Kubernetes API error.
 pub(crate) trait Doing<T> {
-    /// The error with these words in front.
+    /// Prefixes the error with a description of the operation.
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
@@ -78,7 +79,7 @@ impl<T> Doing<T> for Result<T, kube::Error> {
     }
 }
 
-/// Says what key servers were asked when they did not do it.
+/// Extension trait that adds the failed operation to a key server admin API error.
 pub(crate) trait Asking<T> {
     fn asking(self, what: &str) -> Result<T, Error>;
 }
@@ -91,7 +92,7 @@ impl<T> Asking<T> for Result<T, ClientError> {
 }
 
 impl Error {
-    /// What [`Self::reason`] can say.
+    /// All values that [`Self::reason`] can return.
     pub const REASONS: [&str; 10] = [
         "Kubernetes",
         "Authority",
@@ -105,7 +106,7 @@ impl Error {
         "Forbidden",
     ];
 
-    /// A short word for metrics.
+    /// Returns the metric label value for this error.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Kubernetes { .. } | Self::Finalizer(_) => "Kubernetes",
@@ -121,7 +122,7 @@ impl Error {
         }
     }
 
-    /// The reason of the condition `Stalled`, when trying again does not help.
+    /// Returns the reason for the `Stalled` condition, or `None` if a retry may succeed.
     pub fn stalled(&self) -> Option<&'static str> {
         match self {
             Self::Kubernetes {
@@ -129,9 +130,10 @@ impl Error {
                 what,
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
-                // The size of a claim: the storage class does not allow it.
+                // The StorageClass does not allow the requested PVC size.
                 403 | 422 if what.starts_with(GROW) => Some("StorageRejected"),
-                // Something the group passes on, such as resources or labels of pods: its objects are refused until it changes.
+                // A value copied from the group's spec, such as pod resources or labels, is
+                // invalid. Retries fail until the spec changes.
                 422 => Some("InvalidValue"),
                 _ => None,
             },

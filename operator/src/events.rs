@@ -1,4 +1,4 @@
-//! Events on users' objects.
+//! Publishes Kubernetes Events on user resources.
 
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, ResourceExt};
@@ -6,19 +6,20 @@ use runtime::message::{Message, Severity};
 
 use crate::api::Kind;
 
-/// Name of the controller in Events.
+/// The `reportingController` of the operator's Events.
 const CONTROLLER: &str = "getvpn.dev/operator";
-/// Longest note the API server takes, in octets.
+/// Maximum length of an Event note in bytes, within the API server's limit.
 const LONGEST_NOTE: usize = 1000;
 
-/// Publishes Events; one for the process, so that repeats are counted instead of written again.
+/// Publishes Kubernetes Events. The process shares one instance, so that duplicates increment a
+/// count instead of creating new Events.
 #[derive(Clone)]
 pub struct Events {
     recorder: Recorder,
 }
 
 impl Events {
-    /// Events of the pod called `instance`.
+    /// Creates a publisher that reports as the operator pod `instance`.
     pub fn new(client: Client, instance: &str) -> Self {
         let reporter = Reporter {
             controller: CONTROLLER.to_owned(),
@@ -29,7 +30,8 @@ impl Events {
         }
     }
 
-    /// Tells users of `object`, and the log. `action` is what the operator was doing, in one word.
+    /// Logs `message` and publishes it as an Event on `object`. `action` names the operator's
+    /// activity in one word.
     pub async fn emit(
         &self,
         object: &impl Kind,
@@ -43,7 +45,8 @@ impl Events {
         self.publish(object, message, action, note).await;
     }
 
-    /// Tells users of `object` what the log has already. What cannot be told is logged: nothing depends on it.
+    /// Publishes an Event on `object` for a message that was already logged. A failure is only
+    /// logged, because nothing depends on Events.
     pub async fn publish(
         &self,
         object: &impl Kind,
@@ -61,8 +64,8 @@ impl Events {
             note: Some(shorten(note)),
             secondary: None,
         };
-        // The recorder counts an Event that differs from an earlier one only in its note as a repeat. Of an object that has
-        // changed since it is none, and its note would be lost.
+        // The recorder treats Events that differ only in their note as duplicates. Include the
+        // resource version, so that a new note on a changed object is not lost.
         let mut about = object.object_ref(&());
         about.resource_version = object.meta().resource_version.clone();
         if let Err(error) = self.recorder.publish(&event, &about).await {

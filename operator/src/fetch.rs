@@ -1,4 +1,4 @@
-//! Gathers what the pure parts decide from.
+//! Reads the inputs for `operator-core` from the watch caches or the API server.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,17 +22,17 @@ use crate::error::{Doing as _, Error};
 use crate::sharing;
 use crate::stores::Stores;
 
-/// What errors call a PersistentVolumeClaim.
+/// Name for a PersistentVolumeClaim in error messages.
 pub(crate) const CLAIM: &str = "volume claim";
 
-/// All objects of the three kinds in one namespace. Those that are being deleted are left out: what they say does not
-/// hold any more.
+/// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
+/// deleted no longer apply and are excluded.
 #[derive(Clone, Debug, Default)]
 pub struct Namespace {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
-    /// Groups of other namespaces that `members` name and that allow this namespace.
+    /// Groups in other namespaces that `members` reference and that allow this namespace.
     pub shared_groups: Vec<Arc<GetVpnGroup>>,
     /// The SecurityAssociations of `shared_groups`.
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
@@ -54,7 +54,7 @@ impl Namespace {
         own.with_shared(stores, namespace)
     }
 
-    /// Adds the shared groups as the watches show them.
+    /// Adds the shared groups and their SecurityAssociations from the watch cache.
     pub fn with_shared(mut self, stores: &Stores, namespace: &str) -> Self {
         self.shared_groups = sharing::groups_for(stores, namespace, &self.members);
         for group in &self.shared_groups {
@@ -66,7 +66,8 @@ impl Namespace {
         self
     }
 
-    /// From the API server itself, for what must not be judged on an old view.
+    /// Lists the resources directly from the API server, for decisions that must not use a stale
+    /// cache.
     pub async fn now(client: &Client, namespace: &str) -> Result<Self, Error> {
         async fn alive<K: Namespaced>(
             client: &Client,
@@ -94,13 +95,14 @@ impl Namespace {
         })
     }
 
-    /// Whether there is no object.
+    /// Returns whether the namespace has no getvpn resources.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.associations.is_empty() && self.members.is_empty()
     }
 }
 
-/// Key servers of a group as the watches show them, without what they say themselves.
+/// Returns the StatefulSet and pods of a group's key servers from the watch cache, without their
+/// admin API status.
 pub fn observed(stores: &Stores, namespace: &str, group: &str) -> Observed {
     let set = stores.sets.get(namespace, &names::key_servers(group));
     let pods = stores.pods.within(namespace);
@@ -109,7 +111,8 @@ pub fn observed(stores: &Stores, namespace: &str, group: &str) -> Observed {
     Observed::new(group, set.as_deref(), ours, BTreeMap::new())
 }
 
-/// The same from the API server itself, for steps that must not be taken on an old view.
+/// Fetches the StatefulSet and pods of a group's key servers from the API server, for steps that
+/// must not use a stale cache.
 pub async fn observed_now(
     client: &Client,
     namespace: &str,
@@ -119,7 +122,7 @@ pub async fn observed_now(
     let name = names::key_servers(group);
     let parameters = ListParams::default()
         .fields(&format!("metadata.name={name}"))
-        // As the watch has them: one of somebody else is none.
+        // Use the same label filter as the watch, so that a third-party StatefulSet is ignored.
         .labels(&format!("app.kubernetes.io/managed-by={}", labels::MANAGER));
     let sets = sets
         .list(&parameters)
@@ -135,7 +138,7 @@ pub async fn observed_now(
     Ok(Observed::new(group, set, &pods.items, BTreeMap::new()))
 }
 
-/// The claims of a group's key servers that exist.
+/// Fetches the existing PVCs of a group's key servers.
 pub async fn claims(
     client: &Client,
     namespace: &str,
@@ -152,8 +155,9 @@ pub async fn claims(
     Ok(views)
 }
 
-/// Sees that the claims of these key servers are not there yet, or are of the group.
-/// Errors: [`Error::Foreign`] with those of somebody else; what the API server refuses.
+/// Checks that the PVC for each of `ordinals` either does not exist or belongs to the group.
+///
+/// Fails with [`Error::NameConflict`] listing any third-party PVCs, or with the API error.
 pub async fn claims_are_free(
     client: &Client,
     namespace: &str,
@@ -180,8 +184,8 @@ pub async fn claims_are_free(
     }
 }
 
-/// How many key servers a group has or had, by the claim with the highest ordinal that is not being deleted. Claims that
-/// were not `made_before` that time do not count.
+/// Returns how many key servers a group has or had, based on the highest ordinal among its PVCs.
+/// PVCs that are being deleted, or are not older than `created_before`, are ignored.
 pub async fn kept_volumes(
     client: &Client,
     namespace: &str,
@@ -224,7 +228,8 @@ mod tests {
 
     use super::*;
 
-    /// An API server with three claims: one made before 2 January, one after it, and one that is being deleted.
+    /// Simulates an API server with three PVCs: one created before 2 January, one after that date,
+    /// and one that is being deleted.
     async fn answer(uri: Uri) -> (StatusCode, Json<Value>) {
         let mut metadata = match uri.path().rsplit('/').next() {
             Some("state-wan-ks-1") => json!({ "creationTimestamp": "2030-01-01T00:00:00Z" }),

@@ -28,7 +28,8 @@ pub(crate) fn all(context: &Context, group: &GetVpnGroup) -> Vec<Arc<Pod>> {
     found
 }
 
-/// Returns a message that names the pods of a group whose members would ignore a rule between members.
+/// Returns an error message naming the group's pods whose members are too old to support
+/// `between: Members` rules, or `None` if there are no such pods.
 pub(crate) fn without_roster(context: &Context, group: &GetVpnGroup) -> Option<String> {
     let version = |pod: &Arc<Pod>| {
         let (namespace, name, uid) = (pod.namespace()?, pod.name_any(), pod.uid()?);

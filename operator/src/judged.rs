@@ -1,4 +1,5 @@
-//! What follows from the objects of a namespace: found out once after each change of them, however many ask.
+//! Caches the validation results and policies of each namespace, so that they are computed once per
+//! change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -17,18 +18,19 @@ use crate::fetch::Namespace;
 use crate::sharing;
 use crate::stores::Stores;
 
-/// What follows from the objects of a namespace.
+/// The results of validating the resources in a namespace.
 pub struct Findings<'a> {
-    /// Which objects were accepted.
+    /// The accepted and rejected resources.
     pub judgement: Judgement<'a>,
-    /// All of them, arranged by what concerns a pod.
+    /// An index of all resources, for looking up those that apply to a pod.
     pub catalog: Catalog<'a>,
-    /// The policy of each group that can be served, by its name.
+    /// The policy of each valid group, keyed by group name.
     pub policies: BTreeMap<&'a str, Result<GroupPolicy, BuildError>>,
 }
 
 self_cell! {
-    /// The objects of a namespace, with what follows from them. What their status says may be old, but for what [`Told`] has.
+    /// The resources of a namespace together with their validation results. Status fields may be
+    /// stale, except for those tracked in [`ExtraCacheKey`].
     pub struct Judged {
         owner: Namespace,
         #[covariant]
@@ -37,7 +39,7 @@ self_cell! {
 }
 
 impl Judged {
-    /// Judges the objects of a namespace.
+    /// Validates the resources of a namespace and builds their policies.
     pub fn of(all: Namespace) -> Self {
         Self::new(all, |all| {
             let judgement = namespace::validate_with_shared(
@@ -60,11 +62,12 @@ impl Judged {
     }
 }
 
-/// Namespaces as they were judged last. Clones share them.
+/// The latest validation results of each namespace. Clones share the cache.
 #[derive(Clone, Default)]
 pub struct Judgements(Arc<Mutex<HashMap<String, Place>>>);
 
-/// Where those who ask for one namespace wait while it is judged. Others do not wait for it.
+/// The cache entry of one namespace. Each has its own lock, so validating one namespace does not
+/// block lookups of other namespaces.
 type Place = Arc<Mutex<Option<Known>>>;
 
 struct Known {
@@ -73,17 +76,18 @@ struct Known {
     judged: Arc<Judged>,
 }
 
-/// What pods depend on that counts as no change in their namespace: the status of objects, and other namespaces.
+/// Inputs that invalidate a cache entry but are not covered by the namespace's change counters:
+/// status fields, and resources in other namespaces.
 #[derive(PartialEq, Eq)]
 struct Told {
-    /// How often key servers lost everything and began again.
+    /// Number of times that key servers in the namespace lost all state and bootstrapped again.
     formations_lost: i64,
-    /// How many GroupMembers are those of gateways.
+    /// Number of GroupMembers that represent gateways.
     gateways: usize,
-    /// The step of each GroupMember that has one, and where its migration started.
+    /// The current and starting migration step of each GroupMember that has a migration status.
     steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
-    /// The groups of other namespaces that allow this one, each with the number of changes to groups and SecurityAssociations
-    /// in its namespace.
+    /// The shared groups that allow this namespace, each with the change count of the groups and
+    /// SecurityAssociations in its own namespace.
     shared: Vec<(String, u64)>,
 }
 
@@ -121,7 +125,8 @@ impl Told {
 }
 
 impl Judgements {
-    /// The objects of a namespace as the watches show them now.
+    /// Returns the validated resources of `namespace`, validating them again if they changed in the
+    /// watch cache.
     pub fn within(&self, stores: &Stores, namespace: &str) -> Arc<Judged> {
         let place = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let mut known = lock(&place);
@@ -139,7 +144,8 @@ impl Judgements {
         }
         let objects = Namespace::new(stores, namespace);
         if objects.is_empty() {
-            // Anybody can ask for any name.
+            // Do not cache empty namespaces. Clients can name any namespace, so the map would grow
+            // without bound.
             lock(&self.0).remove(namespace);
         }
         let judged = Arc::new(Judged::of(objects));

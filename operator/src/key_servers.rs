@@ -1,6 +1,7 @@
-//! Talks to the key servers of a group by their admin API.
+//! Client for the admin API of a group's key servers.
 //!
-//! Pods are dialled at their addresses and proved by their names, so that nothing depends on name resolution.
+//! It connects to pod IP addresses and verifies certificates against the pods' DNS names, so it
+//! does not depend on DNS resolution.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -21,18 +22,18 @@ use tokio::sync::Mutex;
 use crate::authority::{Authorities, Authority, GroupAuthorities, Purpose};
 use crate::error::Error;
 
-/// Life of the operator's own certificate for the key servers of a group.
+/// Lifetime of the operator's client certificate for a group's key servers.
 const LIFE: Duration = Duration::from_secs(24 * 3600);
-/// How long it is used.
+/// Age at which the client certificate is replaced.
 const USE: Duration = Duration::from_secs(12 * 3600);
-/// How long connection and TLS handshake may take, each.
+/// Timeout for the TCP connection and, separately, for the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(2);
-/// How long a question about state may take.
+/// Timeout of a status request.
 const QUESTION: Duration = Duration::from_secs(4);
-/// How long a change may take: it is committed by a majority first.
+/// Timeout of a write request, which must be committed by a Raft majority.
 const CHANGE: Duration = Duration::from_secs(15);
 
-/// Connects to key servers. Clones share credentials.
+/// Creates admin API clients and caches their TLS credentials. Clones share the cache.
 #[derive(Clone)]
 pub struct KeyServers {
     authorities: Authorities,
@@ -45,7 +46,7 @@ struct Credentials {
     made: Instant,
 }
 
-/// A set of key servers that can be asked.
+/// Admin API client for the key servers of one group.
 pub struct Dialled {
     tls: Arc<ClientConfig>,
     namespace: String,
@@ -53,7 +54,7 @@ pub struct Dialled {
 }
 
 impl KeyServers {
-    /// Connections whose certificates come from `authorities`.
+    /// Creates a connector that issues its client certificates from the CAs in `ca_store`.
     pub fn new(authorities: Authorities) -> Self {
         Self {
             authorities,
@@ -61,8 +62,8 @@ impl KeyServers {
         }
     }
 
-    /// The key servers of a group.
-    /// Fails when the group has no authorities, or they issue nothing.
+    /// Returns a client for the key servers of a group. Fails if the group has no CAs or a client
+    /// certificate cannot be issued.
     pub async fn of(&self, namespace: &str, group: &str) -> Result<Dialled, Error> {
         let authorities = self.authorities.get(namespace, group).await?;
         let key = (namespace.to_owned(), group.to_owned());
@@ -99,7 +100,8 @@ impl KeyServers {
 }
 
 impl Dialled {
-    /// What those pods say that answer, by ordinal.
+    /// Queries the status of each running pod. Returns the responses keyed by ordinal, omitting
+    /// pods that do not respond.
     pub async fn statuses(&self, pods: &BTreeMap<usize, PodView>) -> BTreeMap<usize, ServerStatus> {
         let questions = pods.iter().filter_map(|(ordinal, pod)| {
             if pod.state == PodState::NotRunning {
@@ -109,7 +111,7 @@ impl Dialled {
             Some(async move {
                 match client.status().await {
                     Ok(status) if status.name == pod.name => Some((*ordinal, status)),
-                    // An address that was given to another pod.
+                    // Ignore the response, because the IP address now belongs to another pod.
                     Ok(_) => None,
                     Err(error) => {
                         tracing::debug!(
@@ -125,13 +127,13 @@ impl Dialled {
         join_all(questions).await.into_iter().flatten().collect()
     }
 
-    /// The ordinal of the primary among those that answered, and a client for it.
+    /// Returns the ordinal of the primary and a client for it, if a primary responded.
     pub fn primary(&self, observed: &Observed) -> Option<(usize, Client)> {
         let (ordinal, _) = observed.primary()?;
         Some((ordinal, self.client(ordinal, observed.pods.get(&ordinal)?)?))
     }
 
-    /// A client for changes, at one pod.
+    /// Returns a client for one pod, with the timeout for write requests.
     pub fn client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
         let host = names::host(&self.group, &self.namespace, ordinal);

@@ -1,8 +1,8 @@
-//! Which replica acts.
+//! Leader election with a Lease, following the rules of the Kubernetes components.
 //!
-//! By a Lease object and the rules of Kubernetes' own components: whoever has the lease renews it again and again. Another
-//! replica takes it when it was given up, or when nobody wrote to it for as long as it lasts. Each replica counts that by
-//! its own clock, so clocks need not agree.
+//! The holder renews the Lease periodically. Another replica acquires it when it is released or has
+//! not been updated for its full duration. Each replica measures that time on its own clock, so
+//! clock skew does not matter.
 
 use std::time::{Duration, Instant};
 
@@ -16,33 +16,34 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout, timeout_at};
 
 use crate::{api, status};
 
-/// Longest time between two questions to the API server.
+/// Maximum interval between attempts to acquire or renew the Lease.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Longest time that one answer may take.
+/// Upper limit on the timeout of one acquire, renew or release attempt.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The right to act, which one replica holds at a time, by a Lease object in the operator's namespace.
+/// A leader election lock, backed by a Lease in the operator's namespace.
 pub struct KubernetesLease {
     leases: Api<coordination::Lease>,
     identity: String,
-    /// How long the lease lasts after a renewal.
+    /// Time for which the Lease is valid after a renewal.
     duration: Duration,
-    /// How long one answer may take.
+    /// Timeout of one acquire, renew or release attempt.
     patience: Duration,
-    /// When the API server is asked.
+    /// Timer for attempts to acquire or renew the Lease.
     questions: Interval,
-    /// Version of the object as it was last seen, and since when it has been that one.
+    /// The last observed resource version of the Lease, and when it was first observed.
     seen: Option<(Option<String>, Instant)>,
-    /// When the last renewal was begun that the API server confirmed; none while the lease is not this replica's.
+    /// Start time of the last successful renewal; `None` while this replica is not the leader.
     renewed: Option<Instant>,
 }
 
 impl KubernetesLease {
-    /// The lease of the operators in `namespace`, for the replica called `identity`. It lasts for `seconds`, at least 1,
-    /// after a renewal. A `client` that nobody else uses keeps renewals from waiting for anything else.
+    /// Creates the lock in `namespace` for the replica `identity`. The Lease is valid for `seconds`
+    /// (at least 1) after each renewal. Pass a dedicated `client`, so that other requests cannot
+    /// delay renewals.
     pub fn new(client: Client, namespace: &str, identity: &str, seconds: u32) -> Self {
         let duration = Duration::from_secs(seconds.into());
-        // One that goes wrong costs nothing.
+        // Try at least five times per lease duration, so that one failure does not lose the Lease.
         let mut questions = interval(PERIOD.min(duration / 5));
         questions.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
@@ -56,13 +57,15 @@ impl KubernetesLease {
         }
     }
 
-    /// Waits until this replica gains or loses the right, and says whether it has it now.
+    /// Waits until this replica gains or loses leadership, and returns whether it is now the
+    /// leader.
     pub async fn changed(&mut self) -> bool {
         loop {
             let before = self.renewed;
             self.renewed = match before {
                 None => self.answer().await,
-                // Whatever the API server does meanwhile: another replica may act from then on.
+                // Step down when the Lease expires, even if a request is pending, because another
+                // replica may take over then.
                 Some(renewed) => timeout_at((renewed + self.duration).into(), self.answer())
                     .await
                     .unwrap_or_default(),
@@ -74,12 +77,13 @@ impl KubernetesLease {
         }
     }
 
-    /// Gives the right up, so that another replica need not wait.
+    /// Releases the Lease, so that another replica can take over without waiting for it to expire.
     pub async fn release(&mut self) {
         if self.renewed.take().is_none() {
             return;
         }
-        // As this replica left it: another one may have it by now.
+        // Use the version of the last renewal as a precondition, because another replica may hold
+        // the Lease by now.
         let version = self.seen.take().and_then(|(version, _)| version);
         let releasing = give_up(&self.leases, &self.identity, version);
         match timeout(self.patience, releasing).await {
@@ -91,14 +95,15 @@ impl KubernetesLease {
         }
     }
 
-    /// Asks until the API server answers. When that was begun, if this replica has the lease now.
+    /// Tries to acquire or renew the Lease until the API server gives a definite result. Returns
+    /// the start time of that attempt if this replica holds the Lease.
     async fn answer(&mut self) -> Option<Instant> {
         loop {
             self.questions.tick().await;
             let begun = runtime::clock::now();
             match timeout(self.patience, self.ask()).await {
                 Ok(Ok(held)) => return held.then_some(begun),
-                // Another replica was quicker.
+                // Another replica acquired the Lease first.
                 Ok(Err(kube::Error::Api(status)))
                     if status.code == 409 && self.renewed.is_none() =>
                 {
@@ -112,7 +117,7 @@ impl KubernetesLease {
         }
     }
 
-    /// Renews the lease, or takes it when it is free. Says whether this replica has it now.
+    /// Renews the Lease, or acquires it if it is free. Returns whether this replica now holds it.
     async fn ask(&mut self) -> Result<bool, kube::Error> {
         let lease = match self.leases.get_opt(rbac::LEASE).await? {
             Some(lease) => lease,
@@ -148,7 +153,7 @@ impl KubernetesLease {
             lease_transitions: Some(transitions.saturating_add(i32::from(!ours))),
             ..spec
         };
-        // With the version, so that of two replicas that take it at once one is refused.
+        // Include the resource version, so that only one of two competing replicas succeeds.
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": spec });
         let written = api::merge(&self.leases, rbac::LEASE, patch).await?;
         self.seen = Some((written.resource_version(), now));
@@ -156,21 +161,24 @@ impl KubernetesLease {
     }
 }
 
-/// Whether anybody may take a lease to which nobody wrote for `silent`.
+/// Returns whether the Lease has no holder or has expired after going without an update for
+/// `unchanged_for`.
 fn is_free(spec: &coordination::LeaseSpec, silent: Duration) -> bool {
     let holder = spec.holder_identity.as_deref().unwrap_or_default();
     let seconds = spec.lease_duration_seconds.unwrap_or_default();
     holder.is_empty() || silent >= Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
 
-/// Gives up the lease that `identity` had at `version`, unless another replica has it by now.
+/// Releases the Lease that `identity` held at `version`, unless another replica has acquired it
+/// since.
 async fn give_up(
     leases: &Api<coordination::Lease>,
     identity: &str,
     version: Option<String>,
 ) -> Result<(), kube::Error> {
     match clear_holder(leases, version).await {
-        // Perhaps a last renewal of our own, whose answer was not waited for.
+        // The conflict may come from this replica's own last renewal, whose response was not
+        // awaited.
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         result => return result,
     }
@@ -183,7 +191,7 @@ async fn give_up(
     Ok(())
 }
 
-/// Leaves the lease to nobody, if it is still at `version`.
+/// Clears the holder of the Lease, provided its resource version is still `version`.
 async fn clear_holder(
     leases: &Api<coordination::Lease>,
     version: Option<String>,
@@ -207,10 +215,11 @@ mod tests {
 
     use super::*;
 
-    /// An API server that has one Lease, and that answers nobody while it is `silent`.
+    /// Returns a client for a fake API server with one Lease. Requests hang while `unresponsive` is
+    /// true.
     fn server(silent: &watch::Sender<bool>) -> Client {
         let silent = silent.subscribe();
-        // The version and the spec.
+        // The Lease's resource version and spec.
         let state = Arc::new(Mutex::new((1_u64, json!({}))));
         let answer = move |method: Method, body: Bytes| {
             let (state, mut silent) = (state.clone(), silent.clone());
@@ -253,7 +262,7 @@ mod tests {
         assert!(told(&mut lease).await);
         silent.send_replace(true);
         assert!(!told(&mut lease).await);
-        // Nobody else took it meanwhile.
+        // No other replica acquired the Lease, so this replica regains it.
         silent.send_replace(false);
         assert!(told(&mut lease).await);
     }
@@ -266,12 +275,12 @@ mod tests {
         let (mut one, mut other) = (of("one"), of("other"));
         assert!(told(&mut one).await);
         assert_eq!(other.ask().await.ok(), Some(false));
-        // A renewal of the same replica, of which `one` never heard.
+        // Simulate a renewal by the same replica whose response `one` never received.
         let mut late = of("one");
         assert!(told(&mut late).await);
         one.release().await;
         assert!(told(&mut other).await);
-        // What another replica has by now is not given up for it.
+        // Releasing must not clear a Lease that another replica now holds.
         late.release().await;
         assert_eq!(of("third").ask().await.ok(), Some(false));
     }

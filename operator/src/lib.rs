@@ -1,10 +1,11 @@
-//! The Kubernetes operator of getvpn: turns resources into key servers, policy and members.
+//! The Kubernetes operator of getvpn: reconciles custom resources into key servers, policy and
+//! members.
 //!
-//! `operator-core` decides what there should be; this crate reads the cluster through watches, applies objects, talks
-//! to key servers, and serves what pods need. Every replica watches, so that each can answer admission and enrolment;
-//! only the holder of the lease changes the cluster.
+//! `operator-core` computes the desired state. This crate watches the cluster, applies objects,
+//! calls the key servers, and serves the endpoints that pods use. Every replica runs the watches,
+//! so any replica can serve admission and enrolment requests. Only the leader modifies the cluster.
 
-// `println!` panics when its reader has gone; see `runtime::standard_output`.
+// `println!` panics on a broken pipe. Use `runtime::standard_output` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod api;

@@ -1,4 +1,4 @@
-//! The operator's program.
+//! The operator binary.
 
 fn main() -> std::process::ExitCode {
     runtime::set_version!();

@@ -1,10 +1,10 @@
-//! The Events that the operator writes, each also a line in its log.
+//! Catalog of the Kubernetes Events that the operator publishes. Each Event is also logged.
 
 use operator_core::events::Reason;
 use runtime::message::Message;
 use runtime::message::Severity::{Info, Warning};
 
-/// The message by which a change of a group is told.
+/// Returns the catalog entry for an Event reason.
 pub(crate) fn of(reason: Reason) -> &'static Message {
     match reason {
         Reason::GroupStalled => &GROUP_STALLED,

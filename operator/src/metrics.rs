@@ -1,4 +1,4 @@
-//! What the operator tells Prometheus. Labels come from closed lists only.
+//! Prometheus metrics of the operator. All label values come from fixed sets.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use runtime::message::Counts;
 use crate::error::Error;
 use crate::messages;
 
-/// Kinds of the objects that are worked on.
+/// The resource kinds that the operator reconciles.
 const KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -24,72 +24,72 @@ pub struct KindLabel {
     pub kind: &'static str,
 }
 
-/// A kind, and how work on an object of it ended.
+/// Labels for the resource kind and outcome of a reconcile.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OutcomeLabel {
     pub kind: &'static str,
-    /// `Success`, or a stable word for the error.
+    /// `Success`, or a stable identifier of the error.
     pub outcome: &'static str,
 }
 
-/// A step of a rollout.
+/// Label for a key server rollout step.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct StepLabel {
     /// `HandOver`, `Remove` or `Replace`.
     pub step: &'static str,
 }
 
-/// What the webhook decided.
+/// Label for the webhook's injection decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DecisionLabel {
     /// `NotSelected`, `AlreadyInjected`, `Injected`, `Skipped` or `Refused`.
     pub decision: &'static str,
 }
 
-/// How a request for enrolment ended.
+/// Labels for the type and outcome of an enrolment request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct EnrolmentLabel {
-    /// `enrol` or `watch` of a pod, or `certificate` of a member outside of pods.
+    /// The request type: `enrol` or `watch` for pods, or `certificate` for members outside of pods.
     pub request: &'static str,
-    /// `Accepted`, or the reason of the refusal.
+    /// `Accepted`, or the reason for the rejection.
     pub outcome: &'static str,
 }
 
-/// A kind of unencrypted flow.
+/// Labels for the direction and reason of an unencrypted flow.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct FlowLabel {
     direction: String,
     reason: String,
 }
 
-/// A flow counts for this long after its last packet.
+/// Seconds after its last packet for which an unencrypted flow is still counted.
 const RECENT_SECONDS: i64 = 300;
 
-/// All figures; clones share them.
+/// All metrics of the operator. Clones update the same values.
 #[derive(Clone, Debug)]
 pub struct Metrics {
-    /// 1 while this replica acts.
+    /// 1 while this replica is the leader, otherwise 0.
     pub leader: Gauge,
     pub reconciles: Family<OutcomeLabel, Counter>,
-    /// How long it took.
+    /// Reconcile duration, by resource kind.
     pub reconcile_seconds: Family<KindLabel, Histogram>,
     /// Objects applied to the API server.
     pub applies: Family<KindLabel, Counter>,
     pub status_writes: Family<KindLabel, Counter>,
     pub certificates: Counter,
-    /// Policies given to key servers.
+    /// Number of policies pushed to key servers.
     pub policies: Counter,
     pub steps: Family<StepLabel, Counter>,
-    /// Pods that the webhook judged.
+    /// Number of pods reviewed by the webhook, by decision.
     pub injections: Family<DecisionLabel, Counter>,
-    /// How long the webhook took.
+    /// Time that the webhook takes to review one pod.
     pub injection_seconds: Histogram,
     pub enrolments: Family<EnrolmentLabel, Counter>,
     unencrypted_flows: Family<FlowLabel, Gauge>,
 }
 
 impl Metrics {
-    /// New figures, and the registry that shows them. Other parts add theirs to `more`.
+    /// Creates the metrics and their registry. `register_extra` can register additional metrics.
     pub fn new(more: impl FnOnce(&mut Registry)) -> (Self, Arc<Registry>) {
         let mut registry = Registry::with_prefix("getvpn_operator");
         let metrics = Self {
@@ -203,7 +203,8 @@ impl Metrics {
         }
     }
 
-    /// Nobody sees the first event of a figure that begins with it.
+    /// Initializes the known series to zero. Prometheus would miss the first increment of a series
+    /// that starts at 1.
     fn begin_with_zeros(&self) {
         self.count_flows(&[]);
         for kind in KINDS {

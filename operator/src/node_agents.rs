@@ -1,5 +1,8 @@
-//! Says by a label which nodes have an agent: pods with `placement: Node` run on no others. Nodes have it only while
-//! it is of use: once getvpn is uninstalled, nothing could remove it.
+//! Labels the nodes that have an agent, so that pods with `placement: Node` are scheduled only
+//! there.
+//!
+//! Nodes carry the label only while it is needed, because nothing could remove it after getvpn is
+//! uninstalled.
 
 mod readiness_gate;
 pub(crate) mod running_pods;
@@ -21,16 +24,17 @@ use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::store::{Touch, news};
 
-/// How often it is looked whether somebody else changed a label.
+/// Interval for checking whether another client changed a node label.
 const PERIOD: Duration = Duration::from_secs(60);
-/// How soon after a failure.
+/// Delay before retrying a failed pass.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Keeps the labels of nodes, the readiness gates of pods and the labels of pods that leave up to date. Never returns.
+/// Reconciles node labels, pod readiness gates, and the labels of pods that leave their groups.
+/// Never returns.
 pub(crate) async fn keep_labels(context: Context) {
     let mut members = context.stores.members.touched();
     loop {
-        // The pass below covers everything that has happened so far.
+        // Resubscribe to discard queued events, which the full pass below covers.
         let mut touched = context.stores.pods.touched();
         let wanted = is_wanted(&context);
         let gated = readiness_gate::update(&context).await;
@@ -47,7 +51,7 @@ pub(crate) async fn keep_labels(context: Context) {
                 let needs_full_pass = match &touch {
                     Touch::Seen(pod) if is_agent(pod) || leaving(pod).is_some() => true,
                     Touch::Seen(pod) => readiness_gate::initialize(&context, pod).await.is_err(),
-                    // It may have been the last one that held its node's label.
+                    // The deleted pod may have been the last one that needed its node's label.
                     Touch::Gone(pod) => is_agent(pod) || (!wanted && has_member_on_node(pod)),
                 };
                 if needs_full_pass {
@@ -55,7 +59,8 @@ pub(crate) async fn keep_labels(context: Context) {
                 }
             }
         };
-        // Many change at once when their group does: only one that speaks against what is known is worth a look at all.
+        // Many GroupMembers change at once when their group does. Scan them only if the event
+        // contradicts `agents_needed`.
         let of_members = news(&mut members, |touch| {
             let is_for = matches!(touch, Touch::Seen(it) if running_pods::is_on_node(it));
             is_for != wanted && is_wanted(&context) != wanted
@@ -68,7 +73,7 @@ pub(crate) async fn keep_labels(context: Context) {
     }
 }
 
-/// Whether any GroupMember has its members on nodes.
+/// Returns whether any GroupMember has `placement: Node`.
 fn is_wanted(context: &Context) -> bool {
     let members = context.stores.members.all();
     members.iter().any(|it| running_pods::is_on_node(it))
@@ -88,13 +93,14 @@ fn nodes_of(pods: impl Iterator<Item = Arc<Pod>>) -> BTreeSet<String> {
         .collect()
 }
 
-/// Nodes with an agent that is ready, and stays.
+/// Returns the nodes whose agent is ready and not terminating.
 fn ready_nodes(context: &Context) -> BTreeSet<String> {
     let stays = |pod: &Pod| pod.metadata.deletion_timestamp.is_none();
     nodes_of(agents(context).filter(|pod| is_ready(pod) && stays(pod)))
 }
 
-/// Returns the nodes on which an agent runs. One that is not ready, or is being replaced, still runs its members.
+/// Returns the nodes with a running agent. An agent that is not ready, or is being replaced, still
+/// runs its members.
 pub(crate) fn running_nodes(context: &Context) -> BTreeSet<String> {
     let runs = |pod: &Arc<Pod>| {
         let mut containers = pod
@@ -122,7 +128,8 @@ async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {
         let is_marked = node.labels().get(NODE_LABEL).map(String::as_str) == Some(READY);
         let value = match is_marked {
             false if wanted && ready.contains(&name) => json!(READY),
-            // Its pods stay where they are: a kubelet that starts again would refuse those that ask for the label.
+            // Remove the label only when no pod needs it. A restarted kubelet would reject running
+            // pods whose node selector requires the label.
             true if !needed.contains(&name) => json!(null),
             _ => continue,
         };

@@ -1,25 +1,26 @@
-//! What the group controller last heard of key servers, for those who report about members.
+//! Shares the member lists that the group controller fetches from key servers with the GroupMember
+//! controller.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crds::admin::status::MemberRow;
 
-/// Registered members by host name in lower case.
+/// Registered members, keyed by lowercase host name.
 pub type Rows = BTreeMap<String, MemberRow>;
 
-/// Members by namespace and group.
+/// Member lists, keyed by namespace and group name.
 type ByGroup = HashMap<(String, String), Arc<Rows>>;
 
-/// The members of each group, by namespace and name. Clones share them.
+/// The latest member list of each group. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Observations {
     rows: Arc<RwLock<ByGroup>>,
 }
 
 impl Observations {
-    /// Remembers the members of a group; `None` when nobody can be asked. Says whether who is a member changed, or who
-    /// lags.
+    /// Stores a group's member list, or clears it with `None` if no key server could be queried.
+    /// Returns whether the set of members, or of members with missed rekeys, changed.
     pub fn put(&self, namespace: &str, group: &str, rows: Option<Arc<Rows>>) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);
@@ -35,7 +36,7 @@ impl Observations {
         before.as_deref().map(digest) != rows.as_deref().map(digest)
     }
 
-    /// The members of a group; `None` while nobody could be asked.
+    /// Returns a group's member list, or `None` if no key server could be queried.
     pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<Rows>> {
         let key = (namespace.to_owned(), group.to_owned());
         let all = self.rows.read().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! The whole process: connects, starts every part, ends them in order.
+//! Connects to the cluster, starts all components of the operator, and shuts them down in order.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,15 +26,18 @@ use crate::metrics::Metrics;
 use crate::serving::{self, Serving};
 use crate::{definitions, enrolment, webhook};
 
-/// The API server keeps connections open and sends one review after the other. It gives up a connection that was quiet for 90 s
-/// (client-go, `SetTransportDefaults`), and does not repeat a review that met the end of one.
+/// Connection limits of the webhook.
+///
+/// The API server reuses connections and closes them after 90 s of idle time (client-go,
+/// `SetTransportDefaults`). It does not retry a review that hits a closing connection, so the idle
+/// timeout here must be longer.
 const WEBHOOK: Endpoint = Endpoint {
     name: "webhook",
     most_connections: 256,
     longest_pause: Duration::from_secs(120),
     longest_connection: Duration::from_secs(300),
 };
-/// Members wait here for changes of their configuration.
+/// Connection limits of the enrolment endpoint, where members long-poll for configuration changes.
 const ENROLMENT: Endpoint = Endpoint {
     name: "enrolment",
     most_connections: 4096,
@@ -42,13 +45,14 @@ const ENROLMENT: Endpoint = Endpoint {
     longest_connection: Duration::from_secs(330),
 };
 
-/// How long work under way may take at the end.
+/// Time that running reconciles get to finish at shutdown.
 const LAST_WORK: Duration = Duration::from_secs(4);
-/// How long it may take to stop acting: the last work, then at most 5 s to give the lease up.
+/// Timeout for stepping down at shutdown: the reconcile grace period, plus up to 5 s to release the
+/// Lease.
 const ENDING: Duration = Duration::from_secs(10);
 
-/// Runs the operator until a signal or a failure ends it.
-/// Errors: What keeps it from starting, or from going on.
+/// Runs the operator until it receives a shutdown signal. Fails if startup fails or a background
+/// task exits.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if arguments.command == Some(Command::Check) {
         return check::run(&client(&arguments).await?, &arguments).await;
@@ -64,7 +68,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         "operator starts"
     );
     let listener = bind("--metrics-listen", arguments.metrics_listen).await?;
-    // Watches end the process when they end: they never do by themselves.
+    // Watch tasks run forever, so the process exits if one of them returns.
     let mut tasks = JoinSet::new();
     let mut servers = JoinSet::new();
     let (metrics, registry) = Metrics::new(|_| {});
@@ -102,7 +106,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut acting = tokio::spawn(lead(context.clone(), serving, feeds, shutdown.clone()));
     let mut ending = shutdown.clone();
     let ended = tokio::select! {
-        // Asked to end, everything does: that is no failure.
+        // Check for shutdown first, so that tasks that exit because of it are not reported as
+        // failures.
         biased;
         () = ending.wait() => Ok(()),
         ended = &mut acting => ended.unwrap_or_else(|error| Err(error.into())),
@@ -121,12 +126,13 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     ended
 }
 
-/// Why the process exits when a task has ended that should not.
+/// Builds the error for a background task that exited unexpectedly.
 fn too_early(task: &str, ended: Result<(), JoinError>) -> anyhow::Error {
     ended.map_or_else(Into::into, |()| anyhow::anyhow!("{task} ended"))
 }
 
-/// Takes a reason not to be ready away once `done` is over. The task stays, as the end of one ends the process.
+/// Removes the readiness blocker `name` when `done` completes. The task then stays pending, because
+/// the process exits if any task returns.
 fn unblock_after(
     tasks: &mut JoinSet<()>,
     health: &Health,
@@ -141,7 +147,7 @@ fn unblock_after(
     });
 }
 
-/// Listens on the address that `flag` gives.
+/// Binds a TCP listener to `address`. `flag` names the command-line option in errors.
 async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address)
         .await
@@ -156,7 +162,8 @@ async fn count_flows(context: Context) {
     }
 }
 
-/// Starts the webhook and the enrolment endpoint. Every replica has them. Returns what the leader needs to serve the feeds.
+/// Starts the webhook and the enrolment endpoint, which run on every replica. Returns the handles
+/// that the leader needs to serve the feeds.
 async fn endpoints(
     context: &Context,
     serving: &Serving,
@@ -193,7 +200,8 @@ async fn endpoints(
     Ok(for_leader)
 }
 
-/// Acts for as long as this replica has the right to, until the shutdown.
+/// Takes part in leader election until shutdown, and runs the controllers while this replica is the
+/// leader.
 async fn lead(
     context: Context,
     serving: Serving,
@@ -204,7 +212,7 @@ async fn lead(
     let mut lease = match arguments.leader_election {
         Switch::Disabled => None,
         Switch::Enabled => Some(KubernetesLease::new(
-            // Connections of its own: others may be busy, or dead without anybody knowing.
+            // Use a dedicated client, because shared connections may be busy or silently dead.
             client(arguments).await?,
             &arguments.namespace,
             &arguments.pod_name,
@@ -218,7 +226,7 @@ async fn lead(
         let changed = async {
             match &mut lease {
                 Some(lease) => lease.changed().await,
-                // The only replica has the right from the start, and never loses it.
+                // Without leader election, this replica is always the leader.
                 None if acts => std::future::pending().await,
                 None => true,
             }
@@ -252,7 +260,7 @@ async fn lead(
     Ok(())
 }
 
-/// The client for the cluster that the command line names.
+/// Creates a Kubernetes client from `--kubeconfig` or the environment.
 async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
     let mut config = match &arguments.kubeconfig {
         Some(path) => {
@@ -266,14 +274,15 @@ async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
             .await
             .context("no cluster: give --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
     };
-    // Also the field manager of what is not applied, such as finalizers.
+    // The user agent is also the field manager for writes other than server-side apply, such as
+    // finalizer updates.
     let name = format!("getvpn-operator/{}", runtime::version::number());
     let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));
     patient(config, Patience::default()).context("cannot make a client for the API server")
 }
 
-/// A client that waits no longer than that for answers.
+/// Creates a Kubernetes client with a response timeout.
 fn patient(config: Config, patience: Patience) -> kube::Result<Client> {
     let builder = ClientBuilder::try_from(config)?;
     Ok(builder.with_layer(&patience).build())
@@ -312,7 +321,7 @@ mod tests {
         let (watch, mut stream) = tokio::join!(objects.watch(&parameters, "0"), begun);
         let mut watch = std::pin::pin!(watch.expect("begun"));
 
-        // Connections are accepted by the kernel, and nobody reads what comes.
+        // The kernel accepts this connection, but the server never reads the request.
         let silent = objects.get("settings").await.expect_err("no answer");
         assert!(silent.to_string().contains("was silent"), "{silent}");
 

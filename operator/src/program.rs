@@ -1,4 +1,4 @@
-//! The program: arguments in, exit code out.
+//! The operator's `main` function: parses arguments, runs the operator and returns the exit code.
 
 use std::process::ExitCode;
 
@@ -7,9 +7,10 @@ use runtime::exit;
 
 use crate::cli::Arguments;
 
-/// Runs it with the arguments of this process.
+/// Runs the operator with this process's arguments.
 ///
-/// It is here and not in the binary so that what it calls is compiled once, with the library.
+/// This function is in the library instead of the binary, so that the code it calls is compiled
+/// only once.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Err(error) = runtime::logging::init("operator", &arguments.log) {

@@ -1,4 +1,4 @@
-//! What members said about themselves, as far as this replica heard it.
+//! Stores the status reports that this replica has received from members.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -9,19 +9,19 @@ use crds::node_member::PodName;
 use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
-/// A report older than this says nothing any more. Members report to any of the replicas: every minute, or five
-/// minutes after they have reached the leader.
+/// Age at which a report expires. Members report to any replica every minute, or every five minutes
+/// once they have reached the leader.
 const AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
 struct Latest {
-    /// What each pod said, and when this replica heard it.
+    /// The latest report of each pod, with the time it was received.
     reports: BTreeMap<PodName, (MemberReport, Instant)>,
-    /// When old reports were last thrown away.
+    /// Time when expired reports were last removed.
     swept: Option<Instant>,
 }
 
-/// The last report of each pod. Clones share one map.
+/// The latest report of each pod. Clones share the same map.
 #[derive(Clone, Debug)]
 pub struct Reports {
     latest: Arc<RwLock<Latest>>,
@@ -38,21 +38,21 @@ impl Default for Reports {
 }
 
 impl Reports {
-    /// Remembers `report`. Tells listeners only when it differs from the one before.
+    /// Stores `report`, and notifies subscribers if it differs from the pod's previous report.
     pub fn put(&self, pod: PodName, report: MemberReport) {
         if self.remember(pod.clone(), report, runtime::clock::now()) {
             self.notify((pod.namespace, pod.name));
         }
     }
 
-    /// Tells listeners that the pod with this namespace and name has reported something new.
+    /// Notifies subscribers that the pod with this namespace and name has reported a change.
     pub fn notify(&self, pod: (String, String)) {
-        // Only the leader listens.
+        // Ignore send errors, because only the leader subscribes.
         let _ = self.changed.send(pod);
     }
 
-    /// Whether `report` differs from the one before. Pods that are gone report no more, and are forgotten with what is
-    /// old.
+    /// Stores `report` and returns whether it differs from the previous report. Also periodically
+    /// removes expired reports, which cleans up after deleted pods.
     fn remember(&self, pod: PodName, report: MemberReport, now: Instant) -> bool {
         let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
         let since = |at: Instant| now.saturating_duration_since(at);
@@ -64,7 +64,7 @@ impl Reports {
         before.is_none_or(|(before, _)| before != report)
     }
 
-    /// The last report of a pod, unless it is too old to say anything.
+    /// Returns the latest report of a pod, unless it has expired.
     pub fn get(&self, pod: &PodName) -> Option<MemberReport> {
         let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
         let (report, at) = latest.reports.get(pod)?;
@@ -72,7 +72,7 @@ impl Reports {
         (age <= AGE).then(|| report.clone())
     }
 
-    /// The same of a pod with a sidecar in `namespace`.
+    /// Returns the latest unexpired report of a member pod in `namespace`.
     pub fn of_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
         self.get(&PodName {
             namespace: namespace.to_owned(),
@@ -81,7 +81,8 @@ impl Reports {
         })
     }
 
-    /// Namespaces and names of the pods whose report changed from now on. A listener that falls behind by 1024 is told so.
+    /// Subscribes to the namespace and name of each pod whose report changes. A receiver that falls
+    /// 1024 events behind gets a `Lagged` error.
     pub fn changes(&self) -> broadcast::Receiver<(String, String)> {
         self.changed.subscribe()
     }

@@ -1,9 +1,9 @@
-//! Objects as the API server gives them, for tests.
+//! Test fixtures: objects in the form that the API server returns.
 
 use crds::v1alpha1::GetVpnGroup;
 use serde_json::{Value, json};
 
-/// A GetVpnGroup in the namespace `wan` with this spec.
+/// Builds a GetVpnGroup with the given spec in the namespace `wan`.
 pub(crate) fn group(name: &str, spec: &Value) -> GetVpnGroup {
     let group = json!({
         "apiVersion": "getvpn.dev/v1alpha1",

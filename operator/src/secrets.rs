@@ -1,4 +1,5 @@
-//! The Secrets of a group's key servers: read by name, written when something in them is due.
+//! Reconciles the Secrets of a group's key servers. They are read by name, and written when their
+//! content is missing or due for renewal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +30,7 @@ use crate::error::{Doing as _, Error};
 use crate::fetch::CLAIM;
 use crate::metrics::Metrics;
 
-/// Writes the Secrets of key servers.
+/// Creates and renews the Secrets of key servers.
 #[derive(Clone)]
 pub struct Secrets {
     client: Client,
@@ -39,7 +40,6 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// With these parts of the operator.
     pub fn new(
         client: Client,
         applier: Applier,
@@ -54,9 +54,12 @@ impl Secrets {
         }
     }
 
-    /// Makes or renews what is due, the certificate of readers only where key servers `know_readers`. Answers Secrets of somebody
-    /// else that have the names of ours: they stay as they are.
-    /// Errors: What the API server refuses; a Secret of the user that cannot be used; a sealing key that is lost.
+    /// Creates or renews the key servers' Secrets. The read-only client certificate is issued only
+    /// if `supports_readers` is set. Returns the third-party Secrets with conflicting names, which
+    /// are left untouched.
+    ///
+    /// Fails if an API request fails, a user-provided Secret is invalid, or the sealing key is
+    /// lost.
     pub async fn ensure(&self, inputs: &Inputs, know_readers: bool) -> Result<Vec<Foreign>, Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let authorities = self.authorities.get_or_make(namespace, group).await?;
@@ -79,7 +82,7 @@ impl Secrets {
         Ok(foreign)
     }
 
-    /// A certificate of the cooperative protocol or the admin API.
+    /// Reconciles one TLS certificate Secret, for Raft peers or for an admin API client.
     async fn tls(
         &self,
         inputs: &Inputs,
@@ -107,13 +110,15 @@ impl Secrets {
         Ok(())
     }
 
-    /// Version of a Secret of the user, without its content; `None` when it is not there.
+    /// Returns the resource version of a user-provided Secret without reading its data, or `None`
+    /// if it does not exist.
     pub async fn version(&self, namespace: &str, name: &str) -> Result<Option<String>, Error> {
         let found = api::read_metadata::<Secret>(&self.client, "Secret", namespace, name).await?;
         Ok(found.and_then(|found| found.resource_version))
     }
 
-    /// What key servers prove themselves to members with.
+    /// Reconciles the Secret with the IKE credentials that key servers use to authenticate to
+    /// members.
     async fn ike(&self, inputs: &Inputs, authority: &Authority) -> Result<(), Error> {
         let namespace = &inputs.namespace;
         let pre_shared_keys = match &inputs.pre_shared_keys {
@@ -128,14 +133,15 @@ impl Secrets {
         let present = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
-            // Members in pods have theirs from the groups' authorities, others from those of the user. Where the user has a
-            // certificate for key servers, ours is for those that run since before.
+            // Trust the groups' CAs for members in pods, and the user's CAs for other members. If
+            // the user provides a key server certificate, the operator's certificate is still
+            // issued for key servers that started before that change.
             let mut trust = match certificate {
                 Certificate::Internal => String::new(),
                 Certificate::Secret(given) => self.authorities.of_user(namespace, given).await?,
             };
             for group in &inputs.trusted_groups {
-                // A group that was just made gets its authorities here.
+                // Create the CAs here if the group is new and has not been reconciled yet.
                 let theirs = self.authorities.get_or_make(namespace, group).await?;
                 trust.push_str(theirs.ike.certificate());
             }
@@ -160,7 +166,7 @@ impl Secrets {
         Ok(())
     }
 
-    /// The certificate that is there, or a new one when it is due.
+    /// Returns the existing certificate, or issues a new one if it is missing or due for renewal.
     fn current(
         &self,
         authority: &Authority,
@@ -194,7 +200,8 @@ impl Secrets {
             .map_err(issue_error)
     }
 
-    /// The key that seals the volumes: made once. Where there are volumes and no key, a new one would not open them.
+    /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
+    /// volumes exist without the key, because a new key could not decrypt them.
     async fn sealing(&self, inputs: &Inputs) -> Result<(), Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let name = names::sealing_secret(group);
@@ -202,7 +209,8 @@ impl Secrets {
             let owned = own("Secret", &meta(inputs, name), &present.metadata);
             return match owned {
                 Ok(()) => self.keep_with_volumes(inputs, &present.metadata).await,
-                // Somebody who gave the key back by hand may have given it no label. It opens the volumes as it is.
+                // A manually restored Secret may lack the operator's labels. Use it unchanged if it
+                // contains a well-formed key.
                 Err(_) if secret_text(&present, SEALING_KEY).is_some_and(|key| is_key(&key)) => {
                     Ok(())
                 }
@@ -229,13 +237,15 @@ impl Secrets {
             field_manager: Some(operator_core::labels::MANAGER.to_owned()),
             ..PostParams::default()
         };
-        // An error also when somebody was quicker: the next look tells whether theirs is the key.
+        // Treat a conflict as an error too. The next reconcile checks whether the other client's
+        // Secret contains a usable key.
         let created = api.create(&parameters, &secret).await.map(drop);
         created.doing(|| format!("create Secret {namespace}/{name}"))
     }
 
-    /// Lets the sealing key go with the group or stay, as the volumes do: that may have changed since it was made, and
-    /// volumes that stay without it cannot be opened.
+    /// Updates the sealing key's owner references to match the volume retention policy, which may
+    /// have changed since the key was created. Retained volumes cannot be decrypted without the
+    /// key.
     async fn keep_with_volumes(&self, inputs: &Inputs, present: &ObjectMeta) -> Result<(), Error> {
         let (namespace, name) = (&inputs.namespace, names::sealing_secret(&inputs.group));
         let wanted = secrets::sealing(inputs, "").metadata.owner_references;
@@ -249,7 +259,8 @@ impl Secrets {
         } });
         match api::merge(&api, &name, patch).await {
             Ok(_) => Ok(()),
-            // Some clusters let only those change an owner who may delete the object. The group does not wait for that.
+            // Some clusters require delete permission to change owner references. Do not block the
+            // group because of that.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::warn!(
                     namespace,
@@ -265,7 +276,7 @@ impl Secrets {
         }
     }
 
-    /// The file of pre-shared keys from the user's Secret.
+    /// Builds the key servers' pre-shared key file from the user's Secret.
     async fn pre_shared_keys(
         &self,
         namespace: &str,
@@ -290,7 +301,7 @@ impl Secrets {
         file
     }
 
-    /// A Secret that the operator writes.
+    /// Reads a Secret that the operator manages. Fails if a third-party Secret has the name.
     async fn read_own(&self, inputs: &Inputs, name: &str) -> Result<Option<Secret>, Error> {
         let found = self.read(&inputs.namespace, name).await?;
         if let Some(secret) = &found {
@@ -304,7 +315,7 @@ impl Secrets {
     }
 }
 
-/// Whether this can be the key that seals volumes.
+/// Returns whether `text` is a well-formed sealing key: 64 hex digits.
 fn is_key(text: &str) -> bool {
     let digits = text.trim();
     digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())

@@ -1,9 +1,11 @@
-//! What the webhook and the enrolment endpoint prove themselves with.
+//! TLS serving certificates of the webhook and the enrolment endpoint.
 //!
-//! One authority for both is in a Secret of the operator's own namespace; each replica issues itself a certificate under
-//! it, which is never stored, and a new one long before the old one ends. Members know the authority by what the webhook wrote
-//! into their pods. So the one that follows is made in advance, and they know it as well: when the Secret is deleted, it takes
-//! the place of the first.
+//! Both use one CA, stored in a Secret in the operator's namespace. Each replica issues its own
+//! certificate, keeps it only in memory, and renews it long before it expires.
+//!
+//! Members pin the CA by the fingerprint that the webhook injects into their pods. To allow
+//! rotation, the next CA is generated in advance and pinned too. It replaces the current CA when
+//! that CA's Secret is deleted.
 
 mod authorities;
 
@@ -26,28 +28,29 @@ use tokio::task::JoinSet;
 use crate::authority::Purpose;
 use crate::cli::Arguments;
 
-/// Life of a certificate.
+/// Lifetime of the serving certificate.
 const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How often there is a new one.
+/// Interval at which the serving certificate is renewed.
 const RENEWAL: Duration = Duration::from_secs(24 * 3600);
-/// Pause after a failure.
+/// Delay before retrying a failed certificate issuance.
 const RETRY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct Serving {
-    /// For connections of members.
+    /// TLS configuration of the enrolment endpoint.
     pub tls: watch::Receiver<Arc<ServerConfig>>,
-    /// For connections of the API server to the webhook.
+    /// TLS configuration of the webhook.
     pub webhook_tls: watch::Receiver<Arc<ServerConfig>>,
-    /// The authority's certificate in PEM, for those who connect.
+    /// The CA certificate that clients must trust, in PEM.
     pub authority: watch::Receiver<Arc<str>>,
-    /// How members know the endpoint.
+    /// The DNS name and CA fingerprints that members use to verify the enrolment endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Whether the installation was made by a version that kept groups to what is admitted from the start.
+    /// Whether the operator was first installed with a version that restricts groups. See
+    /// `--restrict-groups`.
     pub is_restricted: bool,
 }
 
-/// What one look at the Secrets gives.
+/// The TLS configurations and identity built from one read of the CA Secrets.
 struct Made {
     tls: Arc<ServerConfig>,
     webhook_tls: Arc<ServerConfig>,
@@ -56,7 +59,8 @@ struct Made {
     is_restricted: bool,
 }
 
-/// Waits for the authority, making it if there is none, and renews the certificate as one of `tasks`.
+/// Loads or creates the serving CA, issues the first certificate, and spawns a renewal task on
+/// `tasks`.
 pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<()>) -> Serving {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &arguments.namespace);
     let arguments = arguments.clone();
@@ -135,7 +139,8 @@ async fn make(secrets: &Api<Secret>, arguments: &Arguments) -> anyhow::Result<Ma
     })
 }
 
-/// Lets in whoever has a certificate of one of the authorities in `file`.
+/// Builds a TLS server configuration that requires a client certificate from one of the CAs in
+/// `file`.
 fn for_clients_of(
     file: &Path,
     chain: Vec<CertificateDer<'static>>,
@@ -152,7 +157,7 @@ fn for_clients_of(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
-    // Who resumes a session is not asked for a certificate again.
+    // Disable session tickets, because a resumed session skips client certificate verification.
     config.send_tls13_tickets = 0;
     Ok(config)
 }

@@ -1,4 +1,4 @@
-//! Finds in the watches which namespaces take part in which groups.
+//! Determines from the watch cache which namespaces participate in which groups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use operator_core::sharing::{self, GroupKey};
 
 use crate::stores::Stores;
 
-/// The label that every namespace has, with its name.
+/// The label that Kubernetes sets to the name of each namespace.
 const NAME: &str = "kubernetes.io/metadata.name";
 
 /// Returns the labels of a namespace. With `watchNamespaces`, only its name is known.
@@ -28,7 +28,7 @@ pub(crate) fn group(stores: &Stores, key: GroupKey<'_>) -> Option<Arc<GetVpnGrou
     group.filter(|group| group.metadata.deletion_timestamp.is_none())
 }
 
-/// Returns the groups of other namespaces that `members` name and that allow their `namespace`.
+/// Returns the groups in other namespaces that `members` reference and that allow `namespace`.
 pub(crate) fn groups_for(
     stores: &Stores,
     namespace: &str,
@@ -47,7 +47,8 @@ fn allows(stores: &Stores, group: &GetVpnGroup, namespace: &str) -> bool {
     sharing::allows(group, namespace, &namespace_labels(stores, namespace))
 }
 
-/// Returns the GroupMembers of all namespaces, allowed or not, that name a group for which `wanted` returns true.
+/// Returns all GroupMembers whose group satisfies `matches_group`, whether or not the group allows
+/// their namespace.
 pub(crate) fn members_of(
     stores: &Stores,
     wanted: impl Fn(GroupKey<'_>) -> bool,
@@ -57,7 +58,7 @@ pub(crate) fn members_of(
     members
 }
 
-/// Returns the GroupMembers that name a group, in the namespaces that it allows.
+/// Returns the GroupMembers that reference `group` from a namespace that it allows.
 pub(crate) fn allowed_members(stores: &Stores, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
     let mut members = members_of(stores, |key| key == GroupKey::of(group));
     members.retain(|it| {
@@ -70,7 +71,8 @@ pub(crate) fn allowed_members(stores: &Stores, group: &GetVpnGroup) -> Vec<Arc<G
     members
 }
 
-/// Returns the namespaces that take part in a group: its own, and the allowed ones with a GroupMember that names it.
+/// Returns the group's own namespace, plus each allowed namespace with a GroupMember that
+/// references the group.
 pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<String> {
     let key = GroupKey::of(group);
     let mut namespaces = BTreeSet::new();

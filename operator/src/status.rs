@@ -1,4 +1,5 @@
-//! Status of users' objects: written when it changed, by a manager of its own, and never anything else of the object.
+//! Writes the status of user resources when it changes, using a dedicated field manager. No other
+//! part of the object is modified.
 
 use std::time::Duration;
 
@@ -16,8 +17,8 @@ use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::metrics::KindLabel;
 
-/// Writes `status` of `object` when it differs from `present`. Says whether it did.
-/// Errors: What the API server refuses. An object that is gone is no error.
+/// Writes `status` to `object` if it differs from `current`, and returns whether it was written.
+/// API errors are returned, except for a deleted object or a conflict.
 pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
     context: &Context,
     object: &K,
@@ -34,11 +35,13 @@ pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
     let mut patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
-        // No other object of the name: one that was deleted and made again has its own status.
+        // Include the UID, so that the status is never written to a recreated object with the same
+        // name.
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // With an old copy of the object, this would undo a step of its migration.
+    // Require the current resource version during a migration, because a write from a stale copy
+    // would undo a step.
     let migration = &patch["status"]["migration"];
     if *migration != json!(present)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
@@ -53,13 +56,14 @@ pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
             writes.get_or_create(&KindLabel { kind }).inc();
             Ok(true)
         }
-        // It is gone, has changed, or another object has its name.
+        // The object was deleted, modified or recreated.
         Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(false),
         Err(error) => Err(error).doing(|| format!("write the status of {kind} {namespace}/{name}")),
     }
 }
 
-/// Returns when to reconcile an object again, if its migration is in progress or [`write()`] may have met a conflict.
+/// Returns the requeue delay if the object's migration is in progress or [`write()`] may have hit a
+/// conflict.
 pub(crate) fn migration_interval(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,
@@ -76,7 +80,7 @@ pub(crate) fn migration_interval(
     Some(Duration::from_secs(if waited < 120 { 1 } else { 3 }))
 }
 
-/// The time of day in whole seconds, for status.
+/// Returns the current time in whole seconds, for status timestamps.
 pub(crate) fn now() -> Time {
     let milliseconds = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
     time_from_millis(milliseconds).unwrap_or_else(|| Time(Default::default()))

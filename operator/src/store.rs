@@ -1,6 +1,6 @@
-//! Objects of the cluster, kept up to date by watches.
+//! An in-memory store for the objects of one kind, kept up to date by watches.
 //!
-//! One watch for each kind and each scope: a namespace that is looked after, or all of them.
+//! There is one watch per scope. A scope is either one watched namespace or the whole cluster.
 
 mod index;
 #[cfg(test)]
@@ -27,10 +27,10 @@ use index::{Index, Keys};
 
 pub use index::Key;
 
-/// What happened to an object.
+/// A change to an object in a store.
 #[derive(Clone, Debug)]
 pub enum Touch<K> {
-    /// It is there: new, changed, or seen again after an interruption.
+    /// The object was added, modified, or listed again after a watch restart.
     Seen(Arc<K>),
     Gone(Arc<K>),
 }
@@ -43,7 +43,8 @@ impl<K> Touch<K> {
     }
 }
 
-/// Waits until something has happened that `matters`, or may have.
+/// Waits for an event that satisfies `is_relevant`. Also returns if the receiver lagged, since such
+/// an event may have been missed.
 pub(crate) async fn news<K: Clone>(
     touched: &mut broadcast::Receiver<Touch<K>>,
     mut matters: impl FnMut(&Touch<K>) -> bool,
@@ -52,13 +53,14 @@ pub(crate) async fn news<K: Clone>(
         match touched.recv().await {
             Ok(touch) if !matters(&touch) => {}
             Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => return,
-            // The process ends.
+            // The channel closes only when the process is shutting down.
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
         }
     }
 }
 
-/// Calls `act` with everything that is received, and with `None` where it fell behind. Ends with the senders.
+/// Calls `handler` with each received value, or with `None` if the receiver lagged. Returns when
+/// the channel closes.
 pub(crate) async fn listen<T: Clone>(
     mut receiver: broadcast::Receiver<T>,
     mut act: impl FnMut(Option<T>),
@@ -71,7 +73,8 @@ pub(crate) async fn listen<T: Clone>(
     }
 }
 
-/// Tells which touches change what `mark` finds in their objects.
+/// Returns a stateful filter that passes an event if the object was deleted or its `fingerprint`
+/// changed.
 pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
     mark: fn(&K) -> M,
 ) -> impl FnMut(&Touch<K>) -> bool + Send {
@@ -84,7 +87,8 @@ pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
                 let mark = mark(object);
                 known.insert(name, mark.clone()) != Some(mark)
             }
-            // The listener may have started after the object was last seen.
+            // Pass deletions of unknown objects too, because the filter may have been created after
+            // the object's last event.
             Touch::Gone(_) => {
                 known.remove(&name);
                 true
@@ -93,52 +97,54 @@ pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
     }
 }
 
-/// A short stand-in for a value, good within this process.
+/// Hashes a value. The result is comparable only within this process.
 pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// How often objects changed, by namespace, and how often whole scopes were listed again. What only their status says does not
-/// count.
+/// Counts of object changes per namespace, and of full relists. Status-only updates are not
+/// counted.
 #[derive(Default)]
 struct Changes {
     within: HashMap<String, u64>,
     lists: u64,
 }
 
-/// Scopes that answered, and whether their objects were listed: in a namespace that goes, the operator's Role may be gone.
+/// The scopes whose initial list has finished, and whether it succeeded. It can fail in a
+/// terminating namespace, where the operator's Role may already be deleted.
 type Listed = BTreeMap<Option<String>, bool>;
 
-/// Objects of one kind in all the scopes that are looked after. Clones share them.
+/// The cached objects of one kind across all watched scopes. Clones share the cache.
 #[derive(Clone)]
 pub struct Objects<K: Kind> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     touched: broadcast::Sender<Touch<K>>,
     changes: Arc<Mutex<Changes>>,
     index: Arc<Mutex<Index<K>>>,
-    /// The stores' own way to wait wakes one of several who do.
+    /// Initial list state of each scope. Used instead of `Store::wait_until_ready`, which wakes
+    /// only one of several waiters.
     listed: watch::Receiver<Listed>,
 }
 
 impl<K: Kind> Objects<K> {
-    /// The object of that name.
+    /// Returns the object with the given namespace and name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name).within(namespace);
         self.scopes.values().find_map(|store| store.get(&key))
     }
 
-    /// The object of that name, of a kind that is in no namespace.
+    /// Returns the cluster-scoped object with the given name.
     pub fn get_global(&self, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name);
         self.scopes.values().find_map(|store| store.get(&key))
     }
 
-    /// All objects in a namespace, by name.
+    /// Returns all objects in a namespace, sorted by name.
     pub fn within(&self, namespace: &str) -> Vec<Arc<K>> {
         self.find(&Key::Namespace(namespace.to_owned()))
     }
 
-    /// Returns the objects with a key, by namespace and name.
+    /// Returns the objects with the index key `key`, sorted by namespace and name.
     pub fn find(&self, key: &Key) -> Vec<Arc<K>> {
         lock(&self.index).get(key)
     }
@@ -148,14 +154,14 @@ impl<K: Kind> Objects<K> {
         self.stores().map(Store::len).sum()
     }
 
-    /// A number that rises with each change of an object in a namespace but for its status. Ask for it before the objects: then
-    /// these are at least as new.
+    /// Returns a counter that increases whenever an object in `namespace` changes, ignoring status
+    /// updates. Read it before the objects, so that they are at least as new as the counter.
     pub fn changes(&self, namespace: &str) -> u64 {
         let changes = lock(&self.changes);
         changes.lists + changes.within.get(namespace).copied().unwrap_or_default()
     }
 
-    /// All objects, by namespace and name.
+    /// Returns all objects, sorted by namespace and name.
     pub fn all(&self) -> Vec<Arc<K>> {
         let mut found: Vec<Arc<K>> = self.stores().flat_map(Store::state).collect();
         found.sort_by(|one, other| {
@@ -165,45 +171,49 @@ impl<K: Kind> Objects<K> {
         found
     }
 
-    /// What happens from now on. A listener that falls far behind is told so and should look at everything again.
+    /// Subscribes to future events. A receiver that gets a `Lagged` error should rescan all
+    /// objects.
     pub fn touched(&self) -> broadcast::Receiver<Touch<K>> {
         self.touched.subscribe()
     }
 
-    /// Waits until every scope was listed once. A namespace whose objects may not be listed is not waited for.
+    /// Waits for the initial list of every scope, except namespaces that the operator is not
+    /// allowed to list.
     pub async fn ready(&self) {
         let wanted = self.scopes.len();
         let mut listed = self.listed.clone();
         if listed.wait_for(|all| all.len() >= wanted).await.is_err() {
-            // The watches ended, and the process ends with them.
+            // The watch tasks have exited, so the process is shutting down.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Whether every scope was listed once, or may not be.
+    /// Returns whether the initial list of every scope has completed or was rejected.
     pub fn answered(&self) -> bool {
         self.listed.borrow().len() >= self.scopes.len()
     }
 
-    /// Whether the objects of a namespace were listed. If not, nothing follows from there being none.
+    /// Returns whether `namespace` was listed successfully. If not, an object that is missing from
+    /// the store may still exist.
     pub fn knows(&self, namespace: &str) -> bool {
         let listed = self.listed.borrow();
         let mut whole = listed.iter().filter(|(_, whole)| **whole);
         whole.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
     }
 
-    /// Returns the namespaces that have their own watch. There are none if one watch covers all.
+    /// Returns the namespaces that have their own watch. The result is empty if the watch is
+    /// cluster-wide.
     pub fn namespaces(&self) -> impl Iterator<Item = &str> {
         self.scopes.keys().filter_map(Option::as_deref)
     }
 
-    /// The store of each scope.
+    /// Returns the reflector store of each scope.
     pub fn stores(&self) -> impl Iterator<Item = &Store<K>> {
         self.scopes.values()
     }
 }
 
-/// Starts watches in `scopes`; `None` is all namespaces.
+/// Starts a watch for each of `scopes`, where `None` means all namespaces.
 pub fn watch<K: Namespaced>(
     client: &Client,
     scopes: &[Option<String>],
@@ -213,7 +223,7 @@ pub fn watch<K: Namespaced>(
     watch_indexed(client, scopes, config, |_| Vec::new(), tasks)
 }
 
-/// Like [`watch()`], with further keys for [`Objects::find`].
+/// Like [`watch()`], with additional index keys for [`WatchStore::by_index`].
 pub(crate) fn watch_indexed<K: Namespaced>(
     client: &Client,
     scopes: &[Option<String>],
@@ -230,7 +240,7 @@ pub(crate) fn watch_indexed<K: Namespaced>(
     })
 }
 
-/// Starts one watch of a kind that is in no namespace.
+/// Starts a watch of a cluster-scoped kind.
 pub fn watch_global<K: Kind<Scope = ClusterResourceScope>>(
     client: &Client,
     config: &watcher::Config,
@@ -280,7 +290,7 @@ where
     }
 }
 
-/// Applies every event of a watch to its store, then tells the listeners.
+/// Applies each watch event to the store and its index, then notifies subscribers.
 async fn follow<K: Kind>(
     stream: impl Stream<Item = watcher::Result<Event<K>>>,
     mut writer: Writer<K>,
@@ -313,7 +323,8 @@ async fn follow<K: Kind>(
             }
         };
         if let Event::Apply(object) | Event::InitApply(object) = &mut event {
-            // Nobody reads it, and it is often the largest part.
+            // Drop `managedFields` to save memory. It is unused and often the largest part of an
+            // object.
             object.meta_mut().managed_fields = None;
         }
         let affected = || match &event {
@@ -325,13 +336,14 @@ async fn follow<K: Kind>(
         };
         let before = affected();
         {
-            // A reader that has seen the change in the store must also find it in the index.
+            // Hold the index lock during the update, so that a reader who sees the change in the
+            // store also finds it in the index.
             let mut index = lock(&index);
             writer.apply_watcher_event(&event);
             index.replace(&before, &affected());
         }
         lock(&changes).count(&event, before.first().map(AsRef::as_ref));
-        // Nobody listens while this replica does not lead.
+        // Ignore send errors, because a replica that is not the leader may have no subscribers.
         match event {
             Event::Apply(object) => drop(touched.send(Touch::Seen(Arc::new(object)))),
             Event::Delete(object) => drop(touched.send(Touch::Gone(Arc::new(object)))),
@@ -352,7 +364,8 @@ async fn follow<K: Kind>(
 }
 
 impl Changes {
-    /// Counts an event, before which the object was as `known`.
+    /// Counts an event, unless it changed only the status. `previous` is the object before the
+    /// event.
     fn count<K: Resource<DynamicType = ()>>(&mut self, event: &Event<K>, known: Option<&K>) {
         let object = match event {
             Event::Apply(object) if known.is_some_and(|known| is_same(known, object)) => return,
@@ -365,7 +378,8 @@ impl Changes {
     }
 }
 
-/// Whether nothing of an object changed but its status, which is no part of its generation.
+/// Returns whether two versions of an object differ only in their status, which does not affect the
+/// generation.
 fn is_same<K: Resource<DynamicType = ()>>(one: &K, other: &K) -> bool {
     let (one, other) = (one.meta(), other.meta());
     one.generation.is_some()
@@ -376,7 +390,8 @@ fn is_same<K: Resource<DynamicType = ()>>(one: &K, other: &K) -> bool {
         && one.deletion_timestamp == other.deletion_timestamp
 }
 
-/// Whether the API server refuses the list as such: it may not be read, or nothing can have the labels that are asked for.
+/// Returns whether the API server rejected the initial list as forbidden (403) or because of an
+/// invalid label selector (400).
 fn is_refused(error: &watcher::Error) -> bool {
     matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if [400, 403].contains(&status.code))
 }

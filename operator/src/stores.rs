@@ -1,4 +1,4 @@
-//! What the operator watches of the cluster.
+//! The watch stores of all resource kinds that the operator caches.
 
 use crds::signer;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
@@ -19,35 +19,36 @@ use tokio::task::JoinSet;
 use crate::cli::Arguments;
 use crate::store::{self, Key, Objects};
 
-/// Objects of the cluster, kept up to date by watches.
+/// The operator's view of the cluster: one watch store per resource kind.
 #[derive(Clone)]
 pub struct Stores {
     pub groups: Objects<GetVpnGroup>,
     pub associations: Objects<SecurityAssociation>,
     pub members: Objects<GroupMember>,
-    /// Pods with the label [`labels::ROLE`]: key servers, and pods with a sidecar. No others.
+    /// Only the pods with the label [`labels::ROLE`], such as key servers and members.
     pub pods: Objects<Pod>,
     /// The StatefulSets of key servers.
     pub sets: Objects<StatefulSet>,
     pub owned: Owned,
-    /// All Services: members translate them.
+    /// All Services, because members translate Service addresses themselves.
     pub services: Objects<Service>,
     pub slices: Objects<EndpointSlice>,
-    /// What members enforce inside of encrypted packets.
+    /// All NetworkPolicies, which members enforce on the traffic inside ESP.
     pub network_policies: Objects<NetworkPolicy>,
-    /// All nodes: each tells from which addresses it probes its pods.
+    /// All Nodes, used to determine the source addresses of kubelet probes.
     pub nodes: Objects<Node>,
-    /// Requests for certificates of members outside of pods. Not waited for: everything else works without them.
+    /// CSRs for members outside of pods. Readiness does not wait for this watch, because nothing
+    /// else depends on it.
     pub certificate_requests: Objects<CertificateSigningRequest>,
-    /// Namespaces, their metadata only; empty when only some namespaces are looked after, as namespaces can then not
-    /// be read.
+    /// Namespace metadata; `None` if the operator is limited to specific namespaces and therefore
+    /// cannot read Namespaces.
     pub namespaces: Option<Objects<PartialObjectMeta<Namespace>>>,
 }
 
-/// Objects that the operator applies: metadata tells whether somebody else changed them.
+/// Metadata of the objects that the operator applies, used to detect changes by other clients.
 #[derive(Clone)]
 pub struct Owned {
-    /// Of the key servers and of the enrolment endpoint.
+    /// The key server ConfigMaps and the enrolment ConfigMaps.
     pub config_maps: Objects<PartialObjectMeta<ConfigMap>>,
     pub services: Objects<PartialObjectMeta<Service>>,
     pub service_accounts: Objects<PartialObjectMeta<ServiceAccount>>,
@@ -89,7 +90,8 @@ impl Stores {
         }
     }
 
-    /// Whether everything in a namespace was listed. If not, nothing follows from there being none of something.
+    /// Returns whether all kinds were listed successfully in `namespace`. If not, an object that is
+    /// missing from the cache may still exist.
     pub fn knows(&self, namespace: &str) -> bool {
         self.groups.knows(namespace)
             && self.associations.knows(namespace)
@@ -106,7 +108,8 @@ impl Stores {
             && self.owned.network_policies.knows(namespace)
     }
 
-    /// Waits until everything was listed once, as far as it may be.
+    /// Waits for the initial list of each kind, except in namespaces that the operator is not
+    /// allowed to list.
     pub async fn ready(&self) {
         self.groups.ready().await;
         self.associations.ready().await;
@@ -128,7 +131,7 @@ impl Stores {
     }
 }
 
-/// The namespaces to watch; `None` is all of them.
+/// Returns the namespaces to watch, where `None` means all namespaces.
 pub fn scopes(arguments: &Arguments) -> Vec<Option<String>> {
     if arguments.watch_namespaces.is_empty() {
         return vec![None];

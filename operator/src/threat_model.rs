@@ -1,11 +1,12 @@
-//! Tables of the threat model, for tests that try each row.
+//! Parses the tables in the threat model document, so that tests can verify each row.
 
 use std::path::Path;
 
-/// The page, from this crate.
+/// Path of the threat model document, relative to this crate.
 const PAGE: &str = "../docs/explanation/threat-model.md";
 
-/// The rows of the table under this heading: the first cell, and whether the others say yes.
+/// Parses the table under `heading`. Returns each row's first cell, and its remaining `yes`/`no`
+/// cells as booleans.
 pub(crate) fn table(heading: &str) -> Vec<(String, Vec<bool>)> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(PAGE);
     let text = std::fs::read_to_string(page).expect("the page");

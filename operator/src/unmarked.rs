@@ -1,4 +1,5 @@
-//! Pods that no watch shows, as they have no part in a group: a cluster may have many.
+//! Lists pods that belong to no group on demand. They are not kept in a watch store, because a
+//! cluster may have many.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -14,34 +15,38 @@ use tokio::sync::OnceCell;
 
 use crate::error::{Doing as _, Error};
 
-/// How long an answer is good. A change of a group has each of its GroupMembers look, and there may be a thousand.
+/// Time for which a pod list is cached. A change to a group reconciles all of its GroupMembers,
+/// possibly a thousand, and each needs the list.
 const FRESH: Duration = Duration::from_secs(2);
-/// The same if there are no such pods, and a watch would report one.
+/// Time for which a pod list is cached if it has no active pods and a watch will invalidate it when
+/// one appears.
 const FRESH_IF_NONE: Duration = Duration::from_secs(120);
 
-/// Field selector of [`Pods::alive`].
+/// Field selector for [`PodListing::active`].
 const ALIVE: &str = "status.phase!=Succeeded,status.phase!=Failed";
-/// That of [`Pods::ended`].
+/// Field selector for [`PodListing::terminated`].
 const ENDED: &str = "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
 
-/// The pods of one namespace without a part, with their names, their labels, and what they say of GroupMembers.
+/// The pods in one namespace that have no role label, reduced to their name, labels, deletion
+/// timestamp and GroupMember annotation.
 #[derive(Debug)]
 pub struct Pods {
-    /// Those that run, or will.
+    /// Pods that are running or pending.
     pub alive: Vec<ObjectMeta>,
     pub ended: Vec<ObjectMeta>,
 }
 
-/// The pods of one namespace, or whoever asks for them.
+/// The cached pod list of one namespace, or the in-flight request for it.
 type Answer = Arc<OnceCell<Arc<Pods>>>;
 
-/// Asks for the pods of a namespace without [`labels::ROLE`], once for all who want to know at the same time. Clones share what
-/// was answered.
+/// A short-lived cache of the pods without [`labels::ROLE`] in each namespace. Concurrent callers
+/// share one request, and clones share the cache.
 #[derive(Clone, Default)]
 pub struct Unmarked(Arc<Mutex<HashMap<String, Answer>>>);
 
 impl Unmarked {
-    /// With `is_watched`, the caller calls [`Self::forget`] whenever such a pod appears.
+    /// Returns the pods without a role in `namespace`. Set `is_watched` if a watch calls
+    /// [`Self::invalidate`] whenever such a pod appears.
     pub async fn within(
         &self,
         client: &Client,
@@ -69,13 +74,13 @@ impl Unmarked {
         answer.get_or_try_init(ask).await.cloned()
     }
 
-    /// The next question for a namespace goes to the API server: its pods have changed.
+    /// Drops the cached list of `namespace`, so that the next lookup queries the API server.
     pub fn forget(&self, namespace: &str) {
         lock(&self.0).remove(namespace);
     }
 }
 
-/// Lists the pods without a role that run in a network of their own.
+/// Lists the running pods that have no role label and do not use the host network.
 pub(crate) async fn running(client: &Client, namespace: &str) -> Result<Vec<ObjectMeta>, Error> {
     list(
         client,
@@ -89,12 +94,13 @@ async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<Obje
     let parameters = ListParams::default()
         .labels(&format!("!{}", labels::ROLE))
         .fields(fields)
-        // From the memory of the API server: this is asked often, and soon again.
+        // Read from the API server's watch cache. This request is frequent, and a stale result is
+        // refreshed soon.
         .match_any();
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&parameters).await;
     let pods = pods.doing(|| format!("list the pods of {namespace}"))?;
-    // The rest is the larger part.
+    // Keep only the needed fields, to save memory.
     let short = |metadata: ObjectMeta| ObjectMeta {
         annotations: metadata.annotations.and_then(|mut all| {
             let named = all.remove(labels::GROUP_MEMBERS)?;

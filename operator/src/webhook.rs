@@ -1,4 +1,4 @@
-//! The admission webhook: puts the sidecar into pods while they are made.
+//! The mutating admission webhook, which injects the sidecar into new pods.
 
 mod review;
 mod views;
@@ -30,13 +30,15 @@ use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::DecisionLabel;
 use views::Views;
 
-/// Largest review: pods are limited to about 1.5 MiB by etcd, and a review repeats parts of them.
+/// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
+/// parts of the pod.
 const LARGEST_REVIEW: usize = 8 << 20;
 
-/// Reviews that are read and judged at the same time. Each takes a moment and some memory, whatever is in it.
+/// Maximum number of reviews that are parsed and evaluated concurrently. Each needs bounded time
+/// and memory, regardless of its content.
 const AT_ONCE: usize = 4;
 
-/// What the route needs.
+/// State of the webhook's request handler.
 #[derive(Clone)]
 struct Webhook {
     context: Context,
@@ -46,7 +48,8 @@ struct Webhook {
     decide: fn(&Value, &Catalog<'_>, &Template) -> Decision,
 }
 
-/// The routes. `identity` is how members know the enrolment endpoint.
+/// Builds the webhook's router. `identity` is injected into pods, so that members can verify the
+/// enrolment endpoint.
 pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>) -> Router {
     let webhook = Webhook {
         views: Views::new(context.client.clone()),
@@ -66,7 +69,7 @@ pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>
         .with_state(webhook)
 }
 
-/// What is put into all pods.
+/// Builds the sidecar settings that are common to all injected pods.
 pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
     Template {
         image: arguments.sidecar_image.clone(),
@@ -76,14 +79,16 @@ pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Tem
         resources: resources(),
         traces: arguments.collector(),
         node_agents: arguments.node_agents == Switch::Enabled,
-        // Without the endpoint members enrol elsewhere, or not at all.
+        // If the enrolment endpoint is disabled, members enrol elsewhere or not at all, so omit its
+        // identity.
         operator: (arguments.enrolment == Switch::Enabled).then_some(identity),
     }
 }
 
-/// What a sidecar asks of its node when its GroupMember does not say. Where it asks for nothing, a busy node leaves it
-/// nothing, and packets that wait for seconds are too old for their receivers; autoscaling by processor time fails for pods
-/// with a container that asks for none.
+/// Returns the sidecar's resource requests for a GroupMember that specifies none.
+///
+/// Without requests, a busy node starves the sidecar, and receivers drop packets delayed by seconds
+/// as too old. CPU-based autoscaling also fails if any container has no CPU request.
 fn resources() -> Resources {
     let requests = [("cpu", "50m"), ("memory", "32Mi")];
     Resources {
@@ -98,7 +103,8 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     let begun = runtime::clock::now();
     let (context, stores) = (&webhook.context, &webhook.context.stores);
     let of_watches = |namespace: &str| {
-        // Where GroupMembers may not be listed, nobody knows that none chooses the pod.
+        // If GroupMembers cannot be listed in this namespace, an empty cache does not prove that
+        // the pod is unselected.
         let known = stores.knows(namespace);
         known.then(|| context.judgements.within(stores, namespace))
     };
@@ -106,8 +112,9 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     if !matches!(decision, Decision::NotSelected | Decision::Refuse(_)) {
         return Ok(Json(answer(context, &review, &decision, &all, begun)));
     }
-    // What was applied a moment before the pod, such as its GroupMember, may not have arrived yet: without a sidecar the pod
-    // would send unencrypted. While this waits it holds no more than the octets.
+    // The cache may lack a GroupMember that was applied just before the pod, and without a sidecar
+    // the pod would send plaintext. Confirm with the API server, keeping only the raw body in
+    // memory while waiting.
     let namespace = namespace_of(&review).to_owned();
     let refused = matches!(decision, Decision::Refuse(_));
     drop((review, decision, all));
@@ -115,7 +122,8 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
         tracing::warn!(namespace, error, "cannot decide about a pod");
         StatusCode::SERVICE_UNAVAILABLE
     };
-    // Most pods are no members. To list everything for each of them would take long where there is much.
+    // Most pods are not members, and a full list for each would be slow in large namespaces.
+    // Compare the GroupMember count first.
     let arrived = || stores.members.within(&namespace).len();
     let counted = webhook.views.members(&namespace);
     let is_current = !refused && counted.await.map_err(unavailable)? == Some(arrived());
@@ -131,7 +139,8 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
 }
 
 impl Webhook {
-    /// The review in `octets`, and what becomes of its pod by the objects that `find` has of its namespace.
+    /// Parses the AdmissionReview in `body` and decides on injection, using the namespace's
+    /// resources returned by `find`.
     async fn judge(
         &self,
         octets: &[u8],
@@ -144,7 +153,8 @@ impl Webhook {
         })?;
         let namespace = namespace_of(&review);
         if !can_begin_a_name(namespace) || namespace.contains('.') {
-            // It would become a part of our own questions to the API server.
+            // Reject an invalid namespace, because it would become part of the operator's own API
+            // request paths.
             return Err(StatusCode::BAD_REQUEST);
         }
         let all = find(namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
@@ -160,7 +170,8 @@ fn namespace_of(review: &Value) -> &str {
     review["request"]["namespace"].as_str().unwrap_or_default()
 }
 
-/// The AdmissionReview (`admission.k8s.io/v1`) that answers `review`, which was begun then and decided by `all`.
+/// Builds the AdmissionReview response (`admission.k8s.io/v1`) for `decision`, and records its
+/// metrics, trace span and Events.
 fn answer(
     context: &Context,
     review: &Value,
@@ -203,7 +214,7 @@ fn answer(
         }
     };
     if let Some(patch) = patch.filter(|patch| !patch.is_empty()) {
-        // Octets are written as base64 in every Kubernetes type.
+        // `ByteString` serializes as base64, which the `patch` field requires.
         let octets = serde_json::to_vec(patch).unwrap_or_default();
         response["patchType"] = json!("JSONPatch");
         response["patch"] = json!(ByteString(octets));
@@ -233,7 +244,7 @@ fn answer(
     })
 }
 
-/// The name of a pod that is being made, or what it will begin with.
+/// Returns the new pod's `name`, or its `generateName` prefix.
 fn pod_name(pod: &Value) -> &str {
     ["/metadata/name", "/metadata/generateName"]
         .iter()
@@ -241,7 +252,8 @@ fn pod_name(pod: &Value) -> &str {
         .unwrap_or_default()
 }
 
-/// Whether a pod can have this name, or one that begins so (RFC 1123 subdomains, as Kubernetes limits them).
+/// Returns whether `text` is a valid pod name or name prefix (an RFC 1123 subdomain, as restricted
+/// by Kubernetes).
 fn can_begin_a_name(text: &str) -> bool {
     let plain = |octet: u8| octet.is_ascii_lowercase() || octet.is_ascii_digit();
     let fits = |label: &str, last: bool| {
@@ -264,7 +276,8 @@ fn tell(
 ) {
     let name = pod_name(pod);
     if !can_begin_a_name(name) {
-        // The API server makes no such pod, so that it did not ask. Whoever did must not write to users.
+        // The API server never creates a pod with this name, so the request is forged. Keep its
+        // text out of Events and logs.
         return;
     }
     let reason = notice.reason.as_str();
@@ -277,7 +290,8 @@ fn tell(
     );
     let chosen = |member: &&Arc<GroupMember>| notice.members.contains(&member.name_any());
     for member in all.borrow_owner().members.iter().filter(chosen) {
-        // The pod does not exist, so that its GroupMember is told; who makes the pod is told by the API server.
+        // The pod does not exist yet, so publish the Event on its GroupMember. The pod's creator
+        // gets the message from the API server.
         let note = format!("{name}: {reason}: {}", notice.message);
         let (events, member) = (context.events.clone(), member.clone());
         tokio::spawn(async move { events.publish(&*member, message, "Inject", &note).await });

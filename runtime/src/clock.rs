@@ -1,16 +1,17 @@
-//! The only reader of clocks.
+//! The single place where system clocks are read.
 //!
-//! Timers run on the monotonic clock, which no administrator can step. It stands still with the machine, and goes on from
-//! where it stood: `standstill` notices that. The wall clock is read for certificate validity and for showing times.
+//! Timers use the monotonic clock, which cannot be stepped. That clock stops while the machine is
+//! suspended, which the `suspension` module detects. The wall clock is used for certificate
+//! validity and for displaying times.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A monotonic instant for timers.
+/// Returns the current monotonic time, for timers.
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Wall-clock time since 1970-01-01 UTC; zero when the clock stands before that.
+/// Returns the wall-clock time since the Unix epoch, or zero if the clock is set to before 1970.
 pub fn since_epoch() -> Duration {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -1,18 +1,18 @@
-//! Randomness from the kernel, read again for every use.
+//! Random bytes, read from the kernel on every call.
 //!
-//! No pool is kept in the process: a copy of a running process (fork, restored virtual machine)
-//! must not repeat what the original drew.
+//! There is no in-process pool, so a copy of the process (after a fork or a VM restore) never
+//! repeats the original's random values.
 
 /// Fills `out` from the kernel's random number generator.
 ///
 /// # Panics
-/// When the kernel refuses, which happens only where the system call itself is forbidden. A
-/// process that cannot draw keys must not go on.
+/// Panics if `getrandom` fails, which happens only if the system call is forbidden. A process that
+/// cannot generate keys must not continue.
 pub fn fill(out: &mut [u8]) {
     getrandom::fill(out).expect("the kernel's random number generator must be readable");
 }
 
-/// `N` random octets.
+/// Returns `N` random bytes.
 pub fn bytes<const N: usize>() -> [u8; N] {
     let mut out = [0; N];
     fill(&mut out);

@@ -1,18 +1,18 @@
-//! Exit codes shared by the programs, so that scripts can tell causes apart.
+//! Exit codes shared by all binaries, so that scripts can distinguish failure causes.
 
-/// Everything went well.
+/// Successful exit.
 pub const OK: u8 = 0;
-/// The program failed while running.
+/// The process failed after startup.
 pub const FAILURE: u8 = 1;
-/// The command line, configuration or environment does not allow a start.
+/// The process could not start because of its command line, configuration or environment.
 pub const USAGE: u8 = 2;
 /// Checks were run and at least one failed.
 pub const CHECKS_FAILED: u8 = 3;
-/// Stored data is damaged, or was sealed under another key.
+/// Stored data is corrupt, or was sealed with a different key.
 pub const CORRUPT: u8 = 10;
-/// The disk refused to write (full, input/output error).
+/// A disk write failed (disk full or I/O error).
 pub const DISK: u8 = 11;
-/// The data belongs to another key server group or program.
+/// The stored data belongs to another key server cluster or application.
 pub const FOREIGN: u8 = 12;
-/// Another process holds the data directory.
+/// Another process holds the lock on the data directory.
 pub const LOCKED: u8 = 13;

@@ -1,8 +1,9 @@
-//! What every getvpn process has: clock, entropy, version, TLS, and the readers of files that people write; for services
-//! logging, traces, health, metrics endpoint, shutdown and process hardening, too.
+//! Runtime support for all getvpn binaries: clock, entropy, version, TLS, and parsers for
+//! user-written files. For services it also provides logging, tracing, health checks, metrics,
+//! shutdown and process hardening.
 //!
-//! The pure crates take time and randomness as arguments; this crate is the one place that reads
-//! them from the operating system.
+//! The pure crates take time and randomness as arguments. Only this crate reads them from the
+//! operating system.
 
 pub mod clock;
 pub mod entropy;
@@ -20,7 +21,7 @@ pub mod yaml;
 #[cfg(target_os = "linux")]
 pub use service::*;
 
-/// An error and its causes in one line, each of them once.
+/// Formats an error and its sources on one line, skipping sources whose text is already included.
 pub fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |cause| cause.source()) {
@@ -32,7 +33,7 @@ pub fn causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Locks `mutex`, also after a panic of its holder, which must not take other work with it.
+/// Locks `mutex`, ignoring poisoning, so that a panic in one task does not spread to other tasks.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex
         .lock()

@@ -1,7 +1,7 @@
-//! An API server that does not answer.
+//! A tower layer that times out requests to an unresponsive Kubernetes API server.
 //!
-//! A machine that loses its power says nothing, and neither does a load balancer that forgot a connection: what was asked there
-//! waits until the kernel gives up, after a quarter of an hour.
+//! A host that loses power, or a load balancer that drops a connection's state, sends no reset.
+//! Without a timeout, the request would hang until TCP gives up after about 15 minutes.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,8 +14,8 @@ use hyper::{Request, Response, Uri};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tower::{BoxError, Layer, Service};
 
-/// How long an answer may take to begin, and how long it may stop before it goes on. Watches, logs that are followed and
-/// sessions in containers may be quiet once they have begun.
+/// Limits the wait for the response headers and for each body frame. Watches, followed logs and
+/// exec sessions may stay idle once their response has started.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience(pub Duration);
 
@@ -25,7 +25,7 @@ impl Default for Patience {
     }
 }
 
-/// The answer did not come.
+/// The error returned when the API server does not respond within the timeout.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the API server was silent for {0:?}")]
 struct Silent(Duration);
@@ -41,7 +41,7 @@ impl<S> Layer<S> for Patience {
     }
 }
 
-/// A client that does not wait for ever.
+/// An HTTP client service with the timeouts of a `TimeoutLayer`.
 #[derive(Clone, Debug)]
 pub struct Patient<S> {
     inner: S,
@@ -80,7 +80,7 @@ where
     }
 }
 
-/// Whether the answer ends when somebody has seen enough: a watch, or a log that is followed.
+/// Returns whether the request has an open-ended response: a watch or a followed log.
 fn goes_on(uri: &Uri) -> bool {
     let mut parameters = uri.query().unwrap_or_default().split('&');
     parameters.any(|parameter| {
@@ -89,7 +89,7 @@ fn goes_on(uri: &Uri) -> bool {
     })
 }
 
-/// A body whose parts come soon after each other.
+/// A response body that fails if the gap between two frames exceeds the limit.
 struct Awaited<B> {
     body: Pin<Box<B>>,
     limit: Duration,

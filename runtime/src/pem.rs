@@ -1,5 +1,7 @@
-//! Certificates and private keys from PEM (RFC 7468) as people have it: in any encoding, with any line ends, indented, with
-//! text between, and files joined without a line's end. No certificate in it is passed over in silence.
+//! A lenient PEM (RFC 7468) parser for certificates and private keys.
+//!
+//! It accepts any text encoding and line ending, indentation, text between blocks, and files
+//! concatenated without a newline. A malformed certificate is always an error and is never skipped.
 
 mod binary;
 mod block;
@@ -14,29 +16,30 @@ use crate::text;
 use binary::Binary;
 use block::Block;
 
-/// Why a file gives no certificate or key, and what to do. It never repeats what the file holds.
+/// An error from reading a PEM file, with a suggested fix. The message never includes the file's
+/// data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct PemError(String);
 
-/// Labels of a certificate. The last two are old (RFC 7468 §5.2).
+/// PEM labels of a certificate. The last two are legacy labels (RFC 7468 §5.2).
 const CERTIFICATE: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "X.509 CERTIFICATE"];
 const REVOCATION_LIST: &str = "X509 CRL";
 
-/// All certificates in the file at `path`, one at least.
-/// Errors: [`PemError`], to be told with the name of the file.
+/// Reads all certificates from the file at `path`, and fails if there are none. The caller should
+/// prefix a [`PemError`] with the file name.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
     certificates(&read(path)?, &path.display().to_string())
 }
 
-/// The private key in the file at `path`.
-/// Errors: [`PemError`], to be told with the name of the file.
+/// Reads the private key from the file at `path`. The caller should prefix a [`PemError`] with the
+/// file name.
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
     private_key(&read(path)?, &path.display().to_string())
 }
 
-/// The revocation lists in the file at `path`, which may have none.
-/// Errors: [`PemError`], to be told with the name of the file.
+/// Reads the CRLs, if any, from the file at `path`. The caller should prefix a [`PemError`] with
+/// the file name.
 pub fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
@@ -48,8 +51,8 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
     Ok(Zeroizing::new(octets))
 }
 
-/// All certificates in `octets`, one at least. `file` is their name in commands that messages give.
-/// Errors: [`PemError`] also when a single one of them cannot be read.
+/// Parses all certificates in `bytes`. Fails with a [`PemError`] if there are none or if any is
+/// malformed. `file` is the file name for the commands that error messages suggest.
 pub fn certificates(octets: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     if let Some(binary) = Binary::of(octets) {
         return Err(PemError(binary.no_certificate(file)));
@@ -78,7 +81,7 @@ pub fn certificates(octets: &[u8], file: &str) -> Result<Vec<CertificateDer<'sta
     Ok(found)
 }
 
-/// The revocation lists in `octets`, which may have none.
+/// Parses the CRLs in `bytes`. The result may be empty.
 pub fn revocation_lists(
     octets: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, PemError> {
@@ -89,8 +92,8 @@ pub fn revocation_lists(
         .collect()
 }
 
-/// The private key in `octets`, as PKCS#8, SEC1 or PKCS#1; the first if there are several. `file` is their name in commands
-/// that messages give.
+/// Parses the first private key in `bytes`, in PKCS#8, SEC1 or PKCS#1 format. `file` is the file
+/// name for the commands that error messages suggest.
 pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
     if let Some(binary) = Binary::of(octets) {
         return Err(PemError(binary.no_private_key(file)));

@@ -1,25 +1,26 @@
-//! What a program tells the person who started it, on standard output and standard error.
+//! Writes to stdout and stderr without panicking.
 //!
-//! Their reader may go away at any time, as `head` does. `println!` and `eprintln!` panic then, so programs use these.
+//! The reader of a pipe, such as `head`, may exit at any time. `println!` and `eprintln!` then
+//! panic, so binaries use these functions instead.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 
-/// Writes text to standard output at once.
-/// Errors: What the system answers; [`reader_left`] tells whether the reader has gone.
+/// Writes `text` to stdout and flushes it. Use [`is_broken_pipe`] to check whether an error means
+/// that the reader has exited.
 pub fn write(text: fmt::Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_fmt(text)?;
     out.flush()
 }
 
-/// Whether an error of [`write()`] only means that the reader has seen enough.
+/// Returns whether an error from [`write()`] only means that the reader closed the pipe.
 pub fn reader_left(error: &io::Error) -> bool {
     error.kind() == ErrorKind::BrokenPipe
 }
 
-/// Writes a short answer to standard output. A reader that has gone is no error: the exit code stays that of the command.
-/// Errors: What the system answers, for example that the disk is full.
+/// Writes a command's short output to stdout. A broken pipe is ignored, so that it does not change
+/// the exit code. Other I/O errors, such as a full disk, are returned.
 pub fn answer(text: fmt::Arguments<'_>) -> io::Result<()> {
     match write(text) {
         Err(error) if reader_left(&error) => Ok(()),
@@ -27,12 +28,12 @@ pub fn answer(text: fmt::Arguments<'_>) -> io::Result<()> {
     }
 }
 
-/// Writes a line to standard error. Where that fails there is no place left to say so.
+/// Writes a line to stderr. Errors are ignored, because there is nowhere left to report them.
 pub fn complain(line: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr().lock(), "{line}");
 }
 
-/// [`complain`] with a format, as `eprintln!` has one.
+/// Like `eprintln!`, but does not panic. Formats its arguments and calls [`print_error`].
 #[macro_export]
 macro_rules! complain {
     ($($arguments:tt)+) => { $crate::standard_output::complain(format_args!($($arguments)+)) };

@@ -1,42 +1,43 @@
-//! Text as people write and save it: with a byte-order mark, as UTF-16, in Latin-1, with any line ends.
+//! Decodes user-written text files, which may have a byte-order mark (BOM), UTF-16 or Latin-1
+//! encoding, and any line endings.
 
 use std::io;
 use std::path::Path;
 
 use zeroize::Zeroizing;
 
-/// Why octets are no text that can be read for sure.
+/// An error for input that cannot be decoded as text unambiguously.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Neither UTF-8 nor UTF-16.
+    /// The input is neither UTF-8 nor UTF-16.
     #[error("it is not text, or text in UTF-32; save it as UTF-8")]
     Binary,
-    /// UTF-16 with half a character.
+    /// The input is UTF-16 with an odd length or an unpaired surrogate.
     #[error("it is damaged: half a character of its UTF-16 is missing; save it again, as UTF-8")]
     HalfCharacter,
-    /// A letter that differs from one old encoding to the next, where it matters.
+    /// The input has an ambiguous character in a legacy 8-bit encoding outside a comment.
     #[error(
         "line {line} has a letter in an old encoding such as Latin-1, which may stand for several; save the file as UTF-8, \
          for example with `iconv -f LATIN1 -t UTF-8`"
     )]
     OldEncoding {
-        /// The line, from 1.
+        /// The 1-based line number.
         line: usize,
     },
 }
 
-/// The text of a file, as [`decode`] has it.
-/// Errors: Those of the operating system, and [`TextError`] as [`io::ErrorKind::InvalidData`].
+/// Reads a file and decodes it with [`decode`]. A [`TextError`] is returned as
+/// [`io::ErrorKind::InvalidData`].
 pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     let octets = Zeroizing::new(std::fs::read(path)?);
     decode(&octets).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Text in which every letter counts, such as YAML, with `\n` at the end of each line. Letters in an old encoding may stand in
-/// comments alone, behind a `#`.
+/// Decodes text in which every character matters, such as YAML, and normalizes line endings to
+/// `\n`. Characters in a legacy encoding are allowed only in `#` comments.
 pub fn decode(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
     let text = match Wide::of(octets) {
-        // The mark of UTF-32 begins like that of UTF-16.
+        // The UTF-32LE BOM starts with the UTF-16LE BOM, so check for it first.
         Some(_) if octets.starts_with(&[0xff, 0xfe, 0, 0]) => return Err(TextError::Binary),
         Some(wide) if wide.is_damaged() => return Err(TextError::HalfCharacter),
         Some(wide) => wide.text(),
@@ -48,8 +49,8 @@ pub fn decode(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
     Ok(with_line_feeds(&text))
 }
 
-/// Text in which all that matters is ASCII, such as PEM and the configurations of routers: what is neither UTF-8 nor UTF-16 is
-/// read as Latin-1. Line ends stay as they are.
+/// Decodes text in which only ASCII matters, such as PEM or router configurations. Input that is
+/// neither UTF-8 nor UTF-16 is read as Latin-1. Line endings are preserved.
 pub fn decode_ascii(octets: &[u8]) -> Zeroizing<String> {
     if let Some(wide) = Wide::of(octets) {
         return wide.text();
@@ -61,23 +62,24 @@ pub fn decode_ascii(octets: &[u8]) -> Zeroizing<String> {
     }
 }
 
-/// An empty text that never grows, so that no copy of a secret is left behind: a character has at most twice as many octets in
-/// UTF-8 as in what is read here.
+/// Returns an empty string large enough for the decoded `bytes`, so that no reallocation leaves a
+/// copy of a secret. Converting UTF-16 or Latin-1 to UTF-8 at most doubles the size.
 fn room_for(octets: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(String::with_capacity(octets.len() * 2))
 }
 
-/// UTF-16 without its byte-order mark.
+/// UTF-16 input, with its BOM removed.
 struct Wide<'a> {
     octets: &'a [u8],
     unit: Unit,
 }
 
-/// What two octets stand for.
+/// A function that converts two bytes to a UTF-16 code unit in the input's byte order.
 type Unit = fn([u8; 2]) -> u16;
 
 impl<'a> Wide<'a> {
-    /// Nothing if `octets` are something else. Without a byte-order mark it is known by the zeros of ASCII.
+    /// Detects UTF-16 by its BOM, or by the zero bytes of ASCII characters. Returns `None` for
+    /// other encodings.
     fn of(octets: &'a [u8]) -> Option<Self> {
         let half = octets.len() / 2;
         let zeros = |odd: usize| {
@@ -116,7 +118,7 @@ fn without_mark(octets: &[u8]) -> &[u8] {
     octets.strip_prefix(b"\xef\xbb\xbf").unwrap_or(octets)
 }
 
-/// UTF-8, with comments in Latin-1 among it.
+/// Decodes UTF-8, falling back to Latin-1 inside comments.
 fn narrow(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
     if let Ok(text) = std::str::from_utf8(octets) {
         return Ok(Zeroizing::new(text.to_owned()));
@@ -139,7 +141,8 @@ fn narrow(octets: &[u8]) -> Result<Zeroizing<String>, TextError> {
     Ok(text)
 }
 
-/// Where the comment of a line begins: at a `#` behind white space that is in no quotes.
+/// Returns the offset of a line's comment, or the line's length if it has none. A comment starts at
+/// an unquoted `#` that follows whitespace or begins the line.
 fn comment(line: &[u8]) -> usize {
     let begins = |at: usize| {
         let before = line.get(..at).unwrap_or_default();
@@ -176,7 +179,7 @@ fn with_line_feeds(text: &str) -> Zeroizing<String> {
 mod tests {
     use super::*;
 
-    /// As programs save a text: the name of the form, and its octets.
+    /// Encodes `text` in each supported Unicode encoding. Returns pairs of encoding name and bytes.
     fn saved(text: &str) -> Vec<(&'static str, Vec<u8>)> {
         let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();

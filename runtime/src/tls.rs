@@ -18,29 +18,28 @@ use rustls_pki_types::{
 
 use crate::pem;
 
-/// Where a process finds its TLS credentials.
+/// Paths of a process's TLS credential files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     /// PEM certificate chain, end-entity certificate first.
     pub certificate: PathBuf,
     /// PEM private key (PKCS#8, SEC1 or PKCS#1).
     pub key: PathBuf,
-    /// PEM certificates of the authorities that may have issued the peer's certificate, and their revocation lists if there
-    /// are any.
+    /// PEM CA bundle for verifying the peer's certificate, optionally with CRLs.
     pub trust: PathBuf,
 }
 
-/// Why TLS credentials cannot be used. Each message names the file.
+/// An error from loading TLS credentials. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file could not be read, or holds no usable PEM.
+    /// A file could not be read, or contains no usable PEM data.
     #[error("{}: {cause}", path.display())]
     File {
         path: PathBuf,
-        /// What was wrong with it.
+        /// The reason why the file could not be used.
         cause: String,
     },
-    /// Certificate and key do not fit together, or the library refuses them.
+    /// The certificate and key do not match, or rustls rejected them.
     #[error("{} with {}: {cause}", certificate.display(), key.display())]
     Credentials {
         certificate: PathBuf,
@@ -49,12 +48,12 @@ pub enum TlsError {
     },
 }
 
-/// The provider used for every connection.
+/// Returns the aws-lc-rs crypto provider that all connections use.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// The fingerprint of a certificate, in DER: its SHA-256 hash (FIPS 180-4) as 64 hexadecimal digits in lower case.
+/// Returns the SHA-256 (FIPS 180-4) fingerprint of a DER certificate, as 64 lowercase hex digits.
 pub fn fingerprint(certificate: &[u8]) -> String {
     let hash = match TLS13_AES_128_GCM_SHA256 {
         SupportedCipherSuite::Tls12(suite) => suite.common.hash_provider,
@@ -68,7 +67,7 @@ pub fn fingerprint(certificate: &[u8]) -> String {
         .collect()
 }
 
-/// A server that requires a client certificate from an authority in `files.trust`.
+/// Builds a server configuration that requires a client certificate from a CA in `files.trust`.
 pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
     let roots = Arc::new(trust(&files.trust)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
@@ -82,12 +81,14 @@ pub fn server(files: &TlsFiles) -> Result<ServerConfig, TlsError> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain(&files.certificate)?, key(&files.key)?)
         .map_err(|error| credentials_error(files, error))?;
-    // Who resumes a session is not asked for a certificate again; the one it showed may have ended since.
+    // Disable session tickets. A resumed session skips client verification, and the certificate may
+    // have expired since.
     config.send_tls13_tickets = 0;
     Ok(config)
 }
 
-/// A client that presents its certificate and checks the server against `files.trust`.
+/// Builds a client configuration that presents its certificate and verifies the server against
+/// `files.trust`.
 pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
     ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -97,9 +98,11 @@ pub fn client(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
         .map_err(|error| credentials_error(files, error))
 }
 
-/// Why a peer that trusts the same authorities would refuse our certificate now, as that of the server `host`. Others may trust
-/// more.
-/// Errors: [`TlsError`] when everybody refuses it, since its time is over or has not come.
+/// Verifies the local certificate for the server name `host`, as a peer with the same CA bundle
+/// would.
+///
+/// Most problems are returned as a warning, because peers may trust additional CAs. Fails with
+/// [`TlsError`] if the certificate is expired or not yet valid, since every peer would reject it.
 pub fn doubt(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
     let Ok(name) = ServerName::try_from(host) else {
         return Ok(Some(format!(
@@ -154,19 +157,20 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     pem::read_private_key(path).map_err(|error| file_error(path, error))
 }
 
-/// The authorities in a PEM file.
+/// Loads the CA certificates in a PEM file as a root store.
 pub fn trust(path: &Path) -> Result<RootCertStore, TlsError> {
     roots(chain(path)?).map_err(|error| file_error(path, error))
 }
 
-/// Trust in these authorities.
+/// Builds a root store from CA certificates.
 pub fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
     authorities.into_iter().try_for_each(|it| roots.add(it))?;
     Ok(roots)
 }
 
-/// A client of TLS 1.3 that trusts these authorities; add how it proves itself.
+/// Returns a TLS 1.3 client builder that trusts the given CAs. The caller configures client
+/// authentication.
 pub fn client_trusting(
     authorities: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
@@ -227,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_fingerprint_is_the_published_hash() {
-        // The example for SHA-256 of FIPS 180.
+        // The SHA-256 test vector from FIPS 180.
         assert_eq!(
             fingerprint(b"abc"),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"

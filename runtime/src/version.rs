@@ -1,15 +1,15 @@
-//! The version and commit of this program.
+//! The version and commit of the running binary.
 
 use std::sync::OnceLock;
 
-/// Version of a program that `cargo xtask` did not build. No release has it.
+/// The version of a binary that was not built by `cargo xtask`. Releases never use it.
 const DEVELOPMENT: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
 
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
 
-/// Sets the version and commit that `cargo xtask` passed to the compiler. Call it first in `main`: then only that file is
-/// compiled again for another commit.
+/// Sets the version and commit that `cargo xtask` passed to the compiler. Call this at the start of
+/// `main`, so that a new commit recompiles only that file.
 #[macro_export]
 macro_rules! set_version {
     () => {

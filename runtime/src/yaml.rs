@@ -1,4 +1,4 @@
-//! YAML that people write for our programs, read as they mean it.
+//! Lenient parsing of user-written YAML files.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::{Error, UserMessageFormatter};
 
-/// Why a text is not what it should be.
+/// An error from parsing a YAML document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct YamlError {
-    /// Line and column, from 1, where they are known.
+    /// The 1-based line and column of the error, if known.
     pub position: Option<(u64, u64)>,
     what: String,
 }
@@ -33,8 +33,10 @@ impl From<Error> for YamlError {
     }
 }
 
-/// Reads one document. A field without a value counts as one that is not there, as for the Kubernetes API, and a non-breaking
-/// space, which texts from web pages and word processors have, as a plain one.
+/// Parses one YAML document.
+///
+/// A field without a value is treated as absent, as in the Kubernetes API. Non-breaking spaces,
+/// common in text pasted from web pages and word processors, are treated as ordinary spaces.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     serde_saphyr::from_str(text)
         .or_else(|error| meant(text).ok_or(error))
@@ -47,7 +49,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         })
 }
 
-/// What a text says that was refused as it stands.
+/// Retries a document that failed to parse, after replacing non-breaking spaces and removing null
+/// fields.
 fn meant<T: DeserializeOwned>(text: &str) -> Option<T> {
     let mut value = serde_saphyr::from_str(&text.replace('\u{a0}', " ")).ok()?;
     drop_empty(&mut value);

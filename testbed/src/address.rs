@@ -1,39 +1,40 @@
-//! Addresses of the lab: every node has a network of its own, reached through the core.
+//! The lab's address plan. Every node has its own subnet, connected to the core router.
 //!
-//! Key server i: `172.20.i.2/24` and `fd00:20:i::2/64`. Member n: `10.1.n.2/24` and
-//! `fd00:1:n::2/64`, from the 251st on in `10.2.0.0/16` and so on. The core is `.1` in each.
+//! Key server i has `172.20.i.2/24` and `fd00:20:i::2/64`. Member n has `10.1.n.2/24` and
+//! `fd00:1:n::2/64`; members from 251 on use `10.2.0.0/16`, and so on. The core router is `.1` in
+//! each subnet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Members whose networks fit below one second octet.
+/// Number of member subnets per IPv4 /16.
 const MEMBERS_PER_BLOCK: u16 = 250;
 
-/// Most key servers of one lab.
+/// Maximum number of key servers per lab.
 pub const MAXIMUM_KEY_SERVERS: u16 = 32;
 
-/// Most members of one lab.
+/// Maximum number of members per lab.
 pub const MAXIMUM_MEMBERS: u16 = 1000;
 
-/// The two addresses of a node and those of the core on the node's network.
+/// The IPv4 and IPv6 addresses of a node and of its default gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct NodeAddresses {
     /// The node's IPv4 address, in a /24.
     pub ipv4: Ipv4Addr,
-    /// The core's IPv4 address on this network.
+    /// The core router's IPv4 address on the node's subnet.
     pub gateway_ipv4: Ipv4Addr,
     /// The node's IPv6 address, in a /64.
     pub ipv6: Ipv6Addr,
-    /// The core's IPv6 address on this network.
+    /// The core router's IPv6 address on the node's subnet.
     pub gateway_ipv6: Ipv6Addr,
 }
 
 impl NodeAddresses {
-    /// Addresses of the key server with this index, counted from 0.
+    /// Returns the addresses of the key server with this 0-based index.
     pub fn key_server(index: u16) -> Self {
         Self::on_network([172, 20, low_octet(index)], [0xfd00, 0x20, index])
     }
 
-    /// Addresses of the member with this number, counted from 1.
+    /// Returns the addresses of the member with this 1-based number.
     pub fn member(number: u16) -> Self {
         let position = number.saturating_sub(1);
         let block = low_octet(1 + position / MEMBERS_PER_BLOCK);
@@ -41,7 +42,7 @@ impl NodeAddresses {
         Self::on_network([10, block, network], [0xfd00, 0x1, number])
     }
 
-    /// The node's own addresses.
+    /// Returns the node's IPv4 and IPv6 addresses.
     pub fn both(&self) -> [IpAddr; 2] {
         [self.ipv4.into(), self.ipv6.into()]
     }
@@ -58,7 +59,7 @@ impl NodeAddresses {
     }
 }
 
-/// The number as an octet; the lab's limits keep every caller below 256.
+/// Returns the low byte of `value`. The lab's size limits keep all values below 256.
 fn low_octet(value: u16) -> u8 {
     value.to_be_bytes()[1]
 }

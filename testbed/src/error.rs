@@ -1,20 +1,20 @@
-//! What can go wrong in a lab, by cause, and the exit code of each.
+//! Lab errors and their exit codes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::name::InvalidLabName;
 
-/// Why a lab command did not succeed.
+/// An error from a lab command.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// The machine lacks something the lab needs.
+    /// The host does not meet a requirement of the lab.
     #[error("{0}")]
     Environment(String),
-    /// The command line or the file it names is wrong.
+    /// The command line or an input file is invalid.
     #[error("{0}")]
     Usage(String),
-    /// A value in a resource is wrong.
+    /// A value in a resource is invalid.
     #[error(transparent)]
     Value(#[from] operator_core::flow::ValueError),
     /// The lab's name is malformed.
@@ -33,17 +33,17 @@ pub enum LabError {
     UnknownNode {
         lab: String,
         node: String,
-        /// The nodes there are.
+        /// The names of the lab's nodes.
         known: String,
     },
-    /// A program that the lab runs failed.
+    /// A command run by the lab failed.
     #[cfg(target_os = "linux")]
     #[error(transparent)]
     Process(#[from] processes::Error),
     /// A file could not be read or written.
     #[error("cannot {action} {path}: {source}", path = path.display())]
     File {
-        /// What was tried: read, write, create, remove.
+        /// The failed operation: read, write, create or remove.
         action: &'static str,
         path: PathBuf,
         source: std::io::Error,
@@ -54,7 +54,7 @@ pub enum LabError {
         action: String,
         source: std::io::Error,
     },
-    /// A process of the lab ended when it should run.
+    /// A lab process exited unexpectedly.
     #[error("{node} ended while {waiting_for}; the end of {log}:\n{tail}", log = log.display())]
     ProcessEnded {
         node: String,
@@ -63,24 +63,24 @@ pub enum LabError {
         /// The last lines of the log.
         tail: String,
     },
-    /// Somebody wanted an end.
+    /// The command was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,
-    /// Something did not happen in time.
+    /// A wait timed out.
     #[error("waited {} s for {waiting_for}: {last}", after.as_secs())]
     Deadline {
         waiting_for: String,
         after: Duration,
-        /// The last thing seen.
+        /// The last state observed before the timeout.
         last: String,
     },
-    /// A key server's admin API refused or did not answer.
+    /// A key server's admin API rejected a request or did not respond.
     #[error("key server {node}: {message}")]
     Admin { node: String, message: String },
-    /// A member's control socket did not answer as expected.
+    /// A request to a member's control socket failed.
     #[error("member {node}: {message}")]
     Control { node: String, message: String },
-    /// Certificates or keys could not be made.
+    /// Certificates or keys could not be generated.
     #[error("cannot make {what}: {message}")]
     Provision { what: String, message: String },
     /// Standard output could not be written to.
@@ -89,7 +89,7 @@ pub enum LabError {
 }
 
 impl LabError {
-    /// The process exit code: 1 error, 2 usage or environment.
+    /// Returns the process exit code: 2 for usage and environment errors, otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Environment(_)
@@ -103,7 +103,7 @@ impl LabError {
         }
     }
 
-    /// Wraps a file error with what was tried on which file.
+    /// Returns a `map_err` adapter that adds the operation and path to a file error.
     pub fn file(
         action: &'static str,
         path: impl AsRef<Path>,
@@ -116,7 +116,7 @@ impl LabError {
         }
     }
 
-    /// Wraps a system error with what was tried.
+    /// Returns a `map_err` adapter that adds the operation to a system call error.
     pub fn system<E: Into<std::io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> Self {
         let action = action.into();
         move |source| Self::System {

@@ -1,7 +1,7 @@
 //! The lab: real key servers and members on one machine, each in a network namespace.
 //!
-//! A lab is made from the same resources that users give to Kubernetes. Everything it creates
-//! carries its name and is removed by [`down::down`], also after a crash.
+//! A lab is defined by the same resources that users apply to Kubernetes. Everything it creates is
+//! named after the lab, so [`down::down`] can clean up even after a crash.
 
 pub mod address;
 pub mod error;

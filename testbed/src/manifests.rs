@@ -1,4 +1,5 @@
-//! Files with resources as kubectl takes them: several, folders, standard input, and with objects of others in between.
+//! Reads manifests the way `kubectl -f` does, from files, directories or stdin. Objects of
+//! non-getvpn kinds are skipped.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -13,23 +14,24 @@ use zeroize::Zeroizing;
 
 use super::error::LabError;
 
-/// Kinds that are never taken for somebody else's, however their version is written.
+/// The getvpn kinds. They are never skipped, even if their `apiVersion` is misspelled.
 const OURS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
-/// Octets that are read of one file: a resource has a few hundred.
+/// Maximum size of a manifest file. A typical resource takes a few hundred bytes.
 const MOST_OCTETS: u64 = 16 << 20;
-/// What a folder is searched for, as kubectl does.
+/// File extensions that are read from a directory, as in kubectl.
 const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
 
-/// Our objects of some files, and the names of the others.
+/// The getvpn objects from a set of files, and the names of the skipped objects.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) manifests: Manifests,
-    /// Objects that are for a cluster only, such as ``Namespace `wan` ``.
+    /// Skipped objects that only a cluster needs, such as ``Namespace `wan` ``.
     pub(super) others: Vec<String>,
 }
 
-/// Reads all of `files`; `-` is standard input, and of a folder the files in it count.
-/// Errors: All mistakes in them, or that one cannot be read.
+/// Loads the manifests in `files`. `-` means stdin, and a directory is expanded to its files.
+///
+/// Fails with all validation errors, or if a file cannot be read.
 pub(super) fn read(files: &[PathBuf]) -> Result<Found, LabError> {
     let mut found = Found::default();
     let mut mistakes = Vec::new();
@@ -62,7 +64,7 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Found, LabError> {
     }
 }
 
-/// Names and contents of all files.
+/// Returns the name and content of each input file.
 fn texts(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, LabError> {
     let unreadable = |path: &Path, error: std::io::Error| {
         LabError::Usage(format!("cannot read {}: {error}", path.display()))
@@ -105,8 +107,9 @@ fn read_text(from: impl Read) -> std::io::Result<Zeroizing<String>> {
     text::decode(&octets).map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error))
 }
 
-/// Reads a file, and of one that is too long no more than shows that.
-/// Errors: What the system says, or that it is too long.
+/// Reads a whole input file, stopping as soon as it exceeds the size limit.
+///
+/// Fails on an I/O error or if the file is too large.
 pub fn read_octets(from: impl Read) -> std::io::Result<Vec<u8>> {
     let mut octets = Vec::new();
     from.take(MOST_OCTETS + 1).read_to_end(&mut octets)?;
@@ -117,8 +120,8 @@ pub fn read_octets(from: impl Read) -> std::io::Result<Vec<u8>> {
     Ok(octets)
 }
 
-/// The text with empty lines in the place of documents that are for others, and what these are. So a mistake in what is
-/// left is told with the right line.
+/// Replaces non-getvpn documents with blank lines, so that errors keep their line numbers. Returns
+/// the resulting text and the names of the skipped objects.
 fn without_others(text: &str) -> (String, Vec<String>) {
     let lines: Vec<&str> = text.lines().collect();
     let mut kept = Vec::new();
@@ -135,9 +138,10 @@ fn without_others(text: &str) -> (String, Vec<String>) {
     (kept.join("\n") + "\n", others)
 }
 
-/// The name of an object that is none of ours. What cannot be read is left to those who say what is wrong with it.
+/// Returns the kind and name of a non-getvpn object. Returns `None` for unparsable documents, so
+/// that the loader reports their errors.
 fn foreign(document: &str) -> Option<String> {
-    // Seen without parsing, which takes a while for thousands of documents.
+    // Recognize getvpn objects without parsing, which is slow for thousands of documents.
     let own = format!("apiVersion: {}/", crds::GROUP);
     if document.lines().any(|line| line.starts_with(&own)) {
         return None;
@@ -146,14 +150,15 @@ fn foreign(document: &str) -> Option<String> {
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str);
     let (version, kind) = (text("/apiVersion")?, text("/kind")?);
     let own = version.starts_with(crds::GROUP) || OURS.contains(&kind);
-    // A list may hold ours.
+    // Keep a `List`, because it may contain getvpn objects.
     (!own && kind != "List").then(|| match text("/metadata/name") {
         Some(name) => format!("{kind} `{name}`"),
         None => kind.to_owned(),
     })
 }
 
-/// Objects that two files have. Within one file that is found when it is read.
+/// Returns an error message for each object that is defined in two files. The loader detects
+/// duplicates within one file.
 fn repeated(manifests: &Manifests) -> Vec<String> {
     let groups = manifests.groups.iter();
     let groups = groups.map(|it| ("GetVpnGroup", &it.metadata));

@@ -1,7 +1,7 @@
-//! The name of a lab and every path and namespace that follows from it.
+//! Lab names, and the paths and network namespaces derived from them.
 //!
-//! All that a lab creates can be found again from its name alone, so `lab down` works after a
-//! crash that left no record behind.
+//! Every resource of a lab can be found from its name alone, so `lab down` works even if a crash
+//! left no state file.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -13,20 +13,21 @@ pub const STATE_ROOT: &str = "/run/getvpn-lab";
 /// Directory where iproute2 keeps named network namespaces.
 pub const NAMESPACE_ROOT: &str = "/run/netns";
 
-/// First part of the name of each namespace of any lab.
+/// Name prefix of all lab network namespaces.
 const NAMESPACE_PREFIX: &str = "gvl-";
 
-/// Last part of the name of the namespace that routes between the nodes.
+/// Name suffix of the core router's namespace, which routes between the nodes.
 const CORE: &str = "core";
 
-/// Longest name of a lab, in characters.
+/// Maximum length of a lab name, in characters.
 pub const MAXIMUM_LENGTH: usize = 30;
 
-/// A checked lab name: 1 to 30 of `a-z`, `0-9` and `-`, starting with a letter or digit.
+/// A validated lab name: 1 to 30 characters from `a-z`, `0-9` and `-`, starting with a letter or
+/// digit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LabName(String);
 
-/// Why a text is no lab name.
+/// The error returned for an invalid lab name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "lab name `{0}` must be 1 to {MAXIMUM_LENGTH} characters of a-z, 0-9 and `-`, and start with a letter or a digit"
@@ -57,17 +58,16 @@ impl fmt::Display for LabName {
 }
 
 impl LabName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Directory of this lab's files (mode 0700).
+    /// Returns the lab's state directory (mode 0700).
     pub fn directory(&self) -> PathBuf {
         Path::new(STATE_ROOT).join(&self.0)
     }
 
-    /// File that records the lab's nodes and processes.
+    /// Returns the path of the file that records the lab's nodes and processes.
     pub fn state_file(&self) -> PathBuf {
         self.directory().join("lab.json")
     }
@@ -76,17 +76,17 @@ impl LabName {
         format!("{NAMESPACE_PREFIX}{}.{node}", self.0)
     }
 
-    /// Namespace that routes between the nodes.
+    /// Returns the name of the core router's namespace, which routes between the nodes.
     pub fn core_namespace(&self) -> String {
         self.namespace(CORE)
     }
 
-    /// Whether a namespace's name says that it belongs to this lab.
+    /// Returns whether the named network namespace belongs to this lab.
     pub fn owns_namespace(&self, namespace: &str) -> bool {
         Self::of_namespace(namespace).is_some_and(|owner| owner == *self)
     }
 
-    /// The lab to which a namespace's name says it belongs.
+    /// Extracts the lab name from the name of a network namespace.
     pub fn of_namespace(namespace: &str) -> Option<Self> {
         let (lab, _node) = namespace.strip_prefix(NAMESPACE_PREFIX)?.split_once('.')?;
         lab.parse().ok()

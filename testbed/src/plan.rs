@@ -1,9 +1,9 @@
-//! Decides from the resources which nodes a lab has: who serves which group, who is a member of
-//! what, and which addresses they get.
+//! Derives a lab's topology from its resources: the key servers and members of each group, and
+//! their addresses.
 //!
-//! A GroupMember becomes as many members as its annotation `lab.getvpn.dev/members` says: a
-//! number, or a list of member names such as `m-1,m-2`. A member named by two GroupMembers takes
-//! part in both groups. What lies behind members says [`BEHIND_ANNOTATION`].
+//! A GroupMember's `lab.getvpn.dev/members` annotation holds either a member count or a list of
+//! names such as `m-1,m-2`. A member listed by two GroupMembers joins both groups.
+//! [`BEHIND_ANNOTATION`] defines the sites behind members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,26 +16,26 @@ use super::error::LabError;
 use super::resources::Resources;
 use super::site::{self, BEHIND_ANNOTATION, Front, Site};
 
-/// Annotation of a GroupMember: how many members, or their names.
+/// GroupMember annotation with a member count or a list of member names.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
 
-/// Annotation of a GetVpnGroup: factor for all its times.
+/// GetVpnGroup annotation with a scale factor for all of the group's timers.
 pub const TIME_SCALE_ANNOTATION: &str = "lab.getvpn.dev/time-scale";
 
-/// Members of a GroupMember that says nothing about their number.
+/// Number of members for a GroupMember without the members annotation.
 const DEFAULT_MEMBERS: u16 = 2;
 
-/// Priority of the first key server; each next one has less.
+/// Default priority of the first key server.
 const FIRST_PRIORITY: u8 = 100;
-/// By how much.
+/// Decrease in default priority for each subsequent key server.
 const PRIORITY_STEP: u8 = 5;
 
-/// One set of cooperating key servers.
+/// A planned key server cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterPlan {
-    /// The group that declares it.
+    /// Name of the group that defines the cluster.
     pub group: String,
-    /// Its key servers, by ordinal.
+    /// The cluster's key servers, in ordinal order.
     pub key_servers: Vec<KeyServerPlan>,
 }
 
@@ -43,16 +43,16 @@ pub struct ClusterPlan {
 pub struct KeyServerPlan {
     pub name: String,
     pub addresses: NodeAddresses,
-    /// Its priority, 1 to 100.
+    /// Priority for becoming primary, 1 to 100.
     pub priority: u8,
 }
 
 #[derive(Debug, Clone)]
 pub struct GroupPlan {
     pub resource: GetVpnGroup,
-    /// The policy to push, times scaled.
+    /// The policy to push to the key servers, with the time scale applied.
     pub policy: GroupPolicy,
-    /// Index of the set of key servers that serves it.
+    /// Index of the key server cluster that serves the group.
     pub cluster: usize,
 }
 
@@ -60,24 +60,26 @@ pub struct GroupPlan {
 pub struct MemberPlan {
     pub name: String,
     pub addresses: NodeAddresses,
-    /// The groups it takes part in: index of the group, and how.
+    /// The member's groups, as pairs of group index and GroupMember resource.
     pub memberships: Vec<(usize, GroupMember)>,
 }
 
-/// All nodes of a lab.
+/// The planned topology of a lab.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Sets of key servers.
+    /// The key server clusters.
     pub clusters: Vec<ClusterPlan>,
     pub groups: Vec<GroupPlan>,
     pub members: Vec<MemberPlan>,
-    /// What lies behind members.
+    /// The sites behind gateway members.
     pub sites: Vec<Site>,
 }
 
 impl Plan {
-    /// Lays out a lab for checked resources; `members` overrides the number of each GroupMember.
-    /// Fails when an annotation cannot be read, a reference leads nowhere, or there are too many nodes.
+    /// Plans a lab from validated resources. `members` overrides the member count of each
+    /// GroupMember.
+    ///
+    /// Fails on an invalid annotation, a dangling reference or too many nodes.
     pub fn new(resources: &Resources, members: Option<u16>) -> Result<Self, LabError> {
         let clusters = clusters(&resources.groups)?;
         let groups = resources
@@ -95,14 +97,15 @@ impl Plan {
         })
     }
 
-    /// The members that a node or host hangs on; none for a node on the core.
+    /// Returns the members that act as gateways for a node or host. Empty if the node is attached
+    /// directly to the core router.
     pub fn in_front_of(&self, name: &str) -> Vec<String> {
         let site = self.sites.iter().find(|site| site.name == name);
         let gateways = site.into_iter().flat_map(|site| &site.gateways);
         gateways.map(|gateway| gateway.member.clone()).collect()
     }
 
-    /// All key servers of all sets.
+    /// Iterates over the key servers of all clusters.
     pub fn key_servers(&self) -> impl Iterator<Item = &KeyServerPlan> {
         self.clusters
             .iter()
@@ -221,7 +224,7 @@ fn time_scale(group: &str, text: &str) -> Result<f64, LabError> {
     }
 }
 
-/// Makes all times of a policy shorter by a factor, none below its smallest sensible value.
+/// Multiplies all timers in `policy` by `factor`, clamping each to a workable minimum.
 fn scale(policy: &mut GroupPolicy, factor: f64) {
     let milliseconds = |value: u64, least: u64| -> u64 {
         let scaled = Duration::from_millis(value).mul_f64(factor).as_millis();
@@ -286,7 +289,7 @@ fn members_plan(
         .collect())
 }
 
-/// Numbers of the members that a GroupMember stands for.
+/// Returns the numbers of the members that a GroupMember expands to.
 fn member_numbers(
     resource: &GroupMember,
     count: Option<u16>,

@@ -1,4 +1,4 @@
-//! The resources of files, judged like in a cluster.
+//! Resources loaded from files and validated as they would be in a cluster.
 
 use std::path::PathBuf;
 
@@ -10,23 +10,24 @@ use operator_core::{namespace, policy};
 use super::error::LabError;
 use super::manifests;
 
-/// Everything the files hold.
+/// The validated resources from a set of manifest files.
 #[derive(Debug, Clone)]
 pub struct Resources {
     pub groups: Vec<GetVpnGroup>,
     pub security_associations: Vec<SecurityAssociation>,
     pub members: Vec<GroupMember>,
-    /// What deserves a look, such as rules that never match; one sentence each.
+    /// Validation warnings, such as rules that never match; one sentence each.
     pub warnings: Vec<String>,
-    /// Objects in the files that only a cluster needs, such as ``Secret `wan-psk` ``.
+    /// Skipped objects that only a cluster needs, such as ``Secret `wan-psk` ``.
     pub others: Vec<String>,
 }
 
 impl Resources {
-    /// Reads files and judges their objects as the API server and the operator would, each alone and all together. `-` is
-    /// standard input; of a folder the files in it are read.
-    /// Errors: All mistakes, with line, document and field; or that a file cannot be read, or that there is no group. A
-    /// lab runs all of it or nothing.
+    /// Loads manifests and validates them, individually and together, as the API server and the
+    /// operator would. `-` means stdin, and a directory is expanded to its files.
+    ///
+    /// Fails if a file cannot be read, there is no group, or any object is invalid. All validation
+    /// errors are reported, with line, document and field.
     pub fn load(files: &[PathBuf]) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
         let names = Vec::from_iter(names).join(", ");
@@ -45,7 +46,7 @@ impl Resources {
         }
         let judgement = resources.judge();
         let mut findings: Vec<_> = judgement.rejections().collect();
-        // That a group has no accepted object is what follows from the other findings.
+        // Report `NoSecurityAssociations` last, because it is a consequence of the other errors.
         findings.sort_by_key(|rejection| rejection.reason == Reason::NoSecurityAssociations);
         let findings: Vec<String> = findings
             .into_iter()
@@ -66,7 +67,7 @@ impl Resources {
         Ok(resources)
     }
 
-    /// What deserves a look, and what was passed over.
+    /// Returns the warnings, plus a note that lists any skipped objects.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.warnings.clone();
         if !self.others.is_empty() {
@@ -80,8 +81,8 @@ impl Resources {
         namespace::validate(&self.groups, &self.security_associations, &self.members)
     }
 
-    /// The policy of one group, from its accepted objects.
-    /// Fails when the file has no such group, or its policy breaks a rule of the key servers.
+    /// Builds the policy of a group from its accepted objects. Fails if the group does not exist or
+    /// the policy fails key server validation.
     pub fn policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
         let mut groups = self
             .groups

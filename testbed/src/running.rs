@@ -1,4 +1,4 @@
-//! What runs a lab: network namespaces and packet sockets, which are Linux's.
+//! The Linux-only part of the lab, which uses network namespaces and packet sockets.
 
 use super::{address, error, name, plan, resources, site};
 

@@ -1,8 +1,9 @@
-//! What hangs on members instead of on the core: the sites of a lab.
+//! Lab sites: networks that are attached to gateway members instead of the core router.
 //!
-//! The annotation `lab.getvpn.dev/behind` of a GroupMember lists what lies behind its members: networks with a host in each,
-//! such as `paris=10.101.0.0/24`, and nodes such as `ks-0` or `m-4`, which are reached through these members only. What
-//! several members name lies behind them all.
+//! A GroupMember's `lab.getvpn.dev/behind` annotation lists the sites behind its members. An entry
+//! is either a network with one host, such as `paris=10.101.0.0/24`, or a node such as `ks-0` or
+//! `m-4`, which is then reachable only through these members. A site listed by several members has
+//! all of them as gateways.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,46 +13,48 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::address::NodeAddresses;
 use super::error::LabError;
 
-/// Annotation of a GroupMember: what lies behind its members.
+/// GroupMember annotation that lists the sites behind its members.
 pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
-/// Place of a host in its network: `10.101.0.10`, `fd00:2:1::10`.
+/// Offset of the host's address within its site network, as in `10.101.0.10` and `fd00:2:1::10`.
 const HOST_IPV4: u32 = 10;
 const HOST_IPV6: u128 = 0x10;
-/// Prefix lengths of a node's own networks.
+/// IPv4 and IPv6 prefix lengths of a node's subnet.
 const NODE_PREFIXES: (u8, u8) = (24, 64);
-/// Longest prefixes that leave room for a host and its gateways.
+/// Maximum IPv4 and IPv6 prefix lengths that leave enough addresses for a host and its gateways.
 const LONGEST_PREFIXES: (u8, u8) = (27, 120);
-/// The kernel's longest name of an interface: a member's interface towards a site has the site's name.
+/// Maximum length of a site name. The name is also used for a gateway's interface, which the kernel
+/// limits to 15 characters.
 const LONGEST_NAME: usize = 15;
-/// Names that mean something else in a namespace or in a command.
+/// Names that a site cannot use, because they have another meaning in a network namespace or a lab
+/// command.
 const TAKEN: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0", "lo"];
 
-/// A network behind members.
+/// A network behind one or more gateway members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
-    /// The host in it, or the node whose network it is.
+    /// Name of the host or node in this site.
     pub name: String,
-    /// Whether it has a host of its own; otherwise it is the network of a node.
+    /// Whether the site contains a plain host rather than a key server or member node.
     pub has_host: bool,
     /// Addresses of the host or node, and of the first gateway.
     pub addresses: NodeAddresses,
     pub networks: (Ipv4Net, Ipv6Net),
-    /// The members in front of it, the preferred one first.
+    /// The site's gateway members, in order of preference.
     pub gateways: Vec<Gateway>,
 }
 
-/// A member in front of a site.
+/// A member that acts as a gateway for a site.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
     pub member: String,
-    /// Its addresses towards the core.
+    /// The gateway's upstream addresses, facing the core router.
     pub outer: NodeAddresses,
-    /// Its addresses in the site.
+    /// The gateway's addresses inside the site.
     pub inner: (Ipv4Addr, Ipv6Addr),
 }
 
-/// A member and what its GroupMember says about sites.
+/// A member and the value of its GroupMember's `behind` annotation.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Front<'a> {
     pub(super) member: &'a str,
@@ -59,8 +62,9 @@ pub(super) struct Front<'a> {
     pub(super) annotation: &'a str,
 }
 
-/// Lays out the sites that these members name. `nodes` are all nodes of the lab.
-/// Errors: What is wrong in an annotation, and what to write instead.
+/// Builds the sites from the members' annotations. `nodes` lists all nodes of the lab.
+///
+/// Fails if an annotation is invalid.
 pub(super) fn sites(
     fronts: &[Front<'_>],
     nodes: &[(&str, NodeAddresses)],
@@ -130,7 +134,8 @@ fn may_be_host(name: &str) -> bool {
 }
 
 impl Site {
-    /// A network with a host; it has networks of the lab's own until it is told others.
+    /// Creates a site with a host. It has a default IPv6 network and no IPv4 network until
+    /// `set_network` is called.
     fn new(name: &str, index: usize) -> Self {
         let number = u16::try_from(index).unwrap_or(u16::MAX).saturating_add(1);
         let ipv6 = Ipv6Addr::new(0xfd00, 2, number, 0, 0, 0, 0, 0);
@@ -180,7 +185,8 @@ impl Site {
         Ok(())
     }
 
-    /// Gives host and gateways their addresses: the gateways `.1`, `.2` and so on, but for the place of the host.
+    /// Assigns addresses to the host and the gateways. Gateways get `.1`, `.2` and so on, skipping
+    /// the host's address.
     fn number(&mut self) {
         let first = (
             u32::from(self.networks.0.network()),
@@ -217,7 +223,7 @@ fn network_v6(address: Ipv6Addr, length: u8) -> Ipv6Net {
         .unwrap_or_default()
 }
 
-/// No address twice, no site without an IPv4 network, and nobody behind himself.
+/// Rejects overlapping networks, sites without an IPv4 network, and gateway cycles.
 fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError> {
     let usage = |text: String| {
         Err(LabError::Usage(format!(
@@ -259,7 +265,7 @@ fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError
     Ok(())
 }
 
-/// The members through which a host or node is reached, those in front of others included.
+/// Returns all direct and indirect gateway members through which a host or node is reached.
 pub fn behind<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut next = vec![name];
@@ -277,17 +283,17 @@ pub fn behind<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     found
 }
 
-/// A route to a site that somebody needs who is not in it.
+/// A static route to a site, installed on an upstream member or on the core router.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Way<'a> {
-    /// The member that needs it; `None` for the core.
+    /// The member on which the route is installed; `None` for the core router.
     pub at: Option<&'a str>,
     pub site: &'a Site,
-    /// The gateway it goes by.
+    /// Addresses of the next-hop gateway.
     pub by: NodeAddresses,
 }
 
-/// The ways to all sites, the preferred ones of each first.
+/// Returns the routes to all sites, with each site's preferred routes first.
 pub fn ways(sites: &[Site]) -> Vec<Way<'_>> {
     let mut found = Vec::new();
     for site in sites {
@@ -298,7 +304,7 @@ pub fn ways(sites: &[Site]) -> Vec<Way<'_>> {
     found
 }
 
-/// Whoever is in front of `gateway` reaches the site by it.
+/// Adds a route to `site` on each router upstream of `gateway`, recursively up to the core router.
 fn climb<'a>(sites: &'a [Site], site: &'a Site, gateway: &Gateway, found: &mut Vec<Way<'a>>) {
     let mut add = |at| {
         let way = Way {

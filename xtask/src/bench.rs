@@ -13,13 +13,15 @@ pub(crate) struct Arguments {
     /// Measure every other VPN too, in turn with our own; installs those that are missing
     #[arg(long)]
     peers: bool,
-    /// Measure this other VPN too: wireguard-go, boringtun, gotatun, nebula, openvpn or strongswan; may be repeated
+    /// Measure this other VPN too: wireguard-go, boringtun, gotatun, nebula, openvpn or strongswan;
+    /// may be repeated
     #[arg(long = "peer", value_name = "NAME", conflicts_with = "peers")]
     chosen: Vec<String>,
     /// Rounds; each one measures every data path once [default: 3, with --quick 1]
     #[arg(long)]
     rounds: Option<u32>,
-    /// One round of short samples, in half a minute: shows that everything works; its figures are not kept
+    /// One round of short samples, in half a minute: shows that everything works; its figures are
+    /// not kept
     #[arg(long)]
     quick: bool,
 }
@@ -27,7 +29,8 @@ pub(crate) struct Arguments {
 /// Programs that the benchmark calls and that are not ours.
 const PROGRAMS: &[&str] = &["ip", "nft", "ping", "iperf3", "openssl", "curl"];
 
-/// Builds release programs and becomes `getvpn-bench`, so that Ctrl-C reaches it alone and it can clean up.
+/// Builds release programs and becomes `getvpn-bench`, so that Ctrl-C reaches it alone and it can
+/// clean up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if !programs::is_root() {
         bail!("the benchmark makes network namespaces: run it as root");

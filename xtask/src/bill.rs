@@ -1,5 +1,5 @@
-//! What our programs are made of: the crates that are compiled into them, by `cargo metadata`, their licences, and a bill of
-//! materials in CycloneDX.
+//! What our programs are made of: the crates that are compiled into them, by `cargo metadata`,
+//! their licences, and a bill of materials in CycloneDX.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,7 +19,8 @@ pub(crate) const PROGRAMS: [&str; 4] = ["gm-sidecar", "kubectl-getvpn", "keyserv
 pub(crate) struct Crates(BTreeMap<PackageId, (Package, BTreeSet<PackageId>)>);
 
 impl Crates {
-    /// What the programs are made of on these architectures. What only their build or tests need is not in them.
+    /// What the programs are made of on these architectures. What only their build or tests need is
+    /// not in them.
     pub(crate) fn of_programs(architectures: &[Architecture]) -> Result<Self> {
         let mut crates = Self(BTreeMap::new());
         for architecture in architectures {
@@ -71,7 +72,8 @@ impl Crates {
         self.iter().filter(|package| package.source.is_some())
     }
 
-    /// Copyright notices and licence texts of the crates of others; each text once, after the names of all that have it.
+    /// Copyright notices and licence texts of the crates of others; each text once, after the names
+    /// of all that have it.
     pub(crate) fn notices(&self) -> Result<String> {
         let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut list = String::new();

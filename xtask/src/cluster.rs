@@ -72,15 +72,16 @@ impl Own {
 /// In what clusters differ.
 #[derive(clap::Args)]
 pub(crate) struct Kind {
-    /// As whose cluster: `plain`, `cloud` (long names of nodes, zones, a link for each pod) or `hardened` (the same with
-    /// Pod Security `restricted` and quotas); `plain` unless another one runs
+    /// As whose cluster: `plain`, `cloud` (long names of nodes, zones, a link for each pod) or
+    /// `hardened` (the same with Pod Security `restricted` and quotas); `plain` unless another one
+    /// runs
     #[arg(long, value_name = "KIND")]
     like: Option<Like>,
     /// Addresses of pods, 16 bits of network; 10.244.0.0/16 unless a cluster with others runs
     #[arg(long)]
     pod_network: Option<PodNetwork>,
-    /// Last octet of what every node has among its pods' addresses, where probes come from: 1 with most network plugins, any
-    /// with Cilium; without it nodes differ
+    /// Last byte of what every node has among its pods' addresses, where probes come from: 1 with
+    /// most network plugins, any with Cilium; without it nodes differ
     #[arg(long, requires = "pod_network", value_parser = clap::value_parser!(u8).range(1..=254))]
     pod_gateway: Option<u8>,
     /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
@@ -101,8 +102,8 @@ impl Kind {
 /// What to do with the cluster.
 #[derive(clap::Subcommand)]
 pub(crate) enum Action {
-    /// Bring the cluster up: downloads or builds Kubernetes once, then takes about 15 seconds; repeated, it starts
-    /// what is missing
+    /// Bring the cluster up: downloads or builds Kubernetes once, then takes about 15 seconds;
+    /// repeated, it starts what is missing
     Up {
         /// How many nodes
         #[arg(long, default_value_t = NODES)]
@@ -125,7 +126,8 @@ pub(crate) enum Action {
         #[arg(long, hide = true)]
         packed: bool,
     },
-    /// All in one: bring the cluster up, install, apply the quickstart, show that its traffic is encrypted
+    /// All in one: bring the cluster up, install, apply the quickstart, show that its traffic is
+    /// encrypted
     Quickstart {
         /// Build profile of our programs
         #[arg(long, default_value = "dev")]
@@ -147,7 +149,8 @@ pub(crate) enum Action {
         #[arg(required = true, last = true)]
         command: Vec<String>,
     },
-    /// Print shell lines that make kubectl and helm of the cluster, and our plugin, the default ones
+    /// Print shell lines that make kubectl and helm of the cluster, and our plugin, the default
+    /// ones
     Env,
     /// Hand connections from the loopback address on to the API server
     #[command(hide = true)]

@@ -1,8 +1,8 @@
-//! What we take from Debian: programs with exactly the shared libraries that they need, public certificate authorities, and
-//! what the packages say about themselves.
+//! What we take from Debian: programs with exactly the shared libraries that they need, public
+//! certificate authorities, and what the packages say about themselves.
 //!
-//! For this machine's architecture the installed files are used; for another one packages are downloaded and unpacked, which
-//! needs no change of this machine.
+//! For this machine's architecture the installed files are used; for another one packages are
+//! downloaded and unpacked, which needs no change of this machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use processes::{find, run};
 use crate::architecture::Architecture;
 use crate::target_directory;
 
-/// What is downloaded for another architecture: what images of the product hold, and the C library that our programs are
-/// linked with.
+/// What is downloaded for another architecture: what images of the product hold, and the C library
+/// that our programs are linked with.
 const DOWNLOADED: [&str; 2] = ["libc6-dev", "nftables"];
 
 /// Debian's files for an architecture.
@@ -111,8 +111,8 @@ impl System {
             .with_context(|| format!("{library} is not below {}", self.root.display()))
     }
 
-    /// The packages that these files are from; files of no package are passed over. Paths are relative, and `/usr` may be left
-    /// out or put before, since packages differ in it.
+    /// The packages that these files are from; files of no package are passed over. Paths are
+    /// relative, and `/usr` may be left out or put before, since packages differ in it.
     pub(crate) fn packages<'a>(
         &self,
         files: impl IntoIterator<Item = &'a str>,
@@ -194,7 +194,8 @@ pub(super) fn package_of_authorities() -> Result<BTreeSet<Package>> {
     System::of(Architecture::own()?)?.packages([SHIPPED.trim_start_matches('/')])
 }
 
-/// The certificate authorities that Debian ships, in PEM. Those that somebody added on this machine are not for others.
+/// The certificate authorities that Debian ships, in PEM. Those that somebody added on this machine
+/// are not for others.
 pub(super) fn authorities() -> Result<Vec<u8>> {
     let missing = || format!("{SHIPPED} cannot be read: run `xtask/setup`");
     let mut files = Vec::new();
@@ -279,7 +280,8 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
     Ok(root)
 }
 
-/// Unpacks a package and notes its files, as `dpkg` would; answers its name and what is to be noted about it.
+/// Unpacks a package and notes its files, as `dpkg` would; answers its name and what is to be noted
+/// about it.
 fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
     let notes = root.join("var/lib/dpkg/info");
     std::fs::create_dir_all(&notes)?;

@@ -18,7 +18,8 @@ pub(crate) struct Arguments {
     programs: Option<std::path::PathBuf>,
 }
 
-/// Builds what the demo runs and becomes `getvpn-demo`, so that Ctrl-C reaches it alone and it can clean up.
+/// Builds what the demo runs and becomes `getvpn-demo`, so that Ctrl-C reaches it alone and it can
+/// clean up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     programs::require(&["ip", "nft", "ping"], "xtask/setup")?;
     let directory = match &arguments.programs {

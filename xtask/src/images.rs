@@ -1,10 +1,11 @@
 //! `cargo xtask images`: container images of our programs, built without a registry or a daemon.
 //!
-//! The programs are static, so an image holds a program, its licence and little else; the group member
-//! brings `nft` with exactly the libraries it needs. No image of the product holds a shell.
+//! The programs are static, so an image holds a program, its licence and little else; the group
+//! member brings `nft` with exactly the libraries it needs. No image of the product holds a shell.
 //!
-//! With `--profile dev` the programs are those that tests on this machine use already, with the libraries they need: a
-//! second build of everything would take minutes. That profile is for tests, not for use.
+//! With `--profile dev` the programs are those that tests on this machine use already, with the
+//! libraries they need: a second build of everything would take minutes. That profile is for tests,
+//! not for use.
 
 mod recipe;
 
@@ -37,7 +38,8 @@ pub(crate) struct Arguments {
     /// Folder with programs of another version, to pack those instead of building any
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
-    /// Tag of the images; by default the version of the sources, which names the commit unless it has a release tag
+    /// Tag of the images; by default the version of the sources, which names the commit unless it
+    /// has a release tag
     #[arg(long)]
     tag: Option<String>,
     /// Load the images into the running cluster too
@@ -140,7 +142,8 @@ fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
     Ok(())
 }
 
-/// Packs the images of the product into one archive; answers the packages that parts of them are from.
+/// Packs the images of the product into one archive; answers the packages that parts of them are
+/// from.
 pub(crate) fn pack_product(build: &Build<'_>, file: &Path) -> Result<BTreeSet<Package>> {
     let (mut images, mut packages) = (Vec::new(), BTreeSet::new());
     for recipe in chosen(&[]) {

@@ -1,9 +1,11 @@
-//! `cargo xtask instructions`: what a packet, a message and a registration cost, against what they cost before.
+//! `cargo xtask instructions`: what a packet, a message and a registration cost, against what they
+//! cost before.
 //!
-//! callgrind counts instructions, so the figures are the same on a busy machine. Each case runs with two numbers of
-//! repetitions; the difference holds nothing of its preparation. The figures to hold are in
-//! `docs/benchmarks/instructions.tsv`; a case may cost [`SLACK`] more than there. They are those of the programs that the
-//! tests use: a second build of everything would take minutes to say the same, that something got dearer.
+//! callgrind counts instructions, so the figures are the same on a busy machine. Each case runs
+//! with two numbers of repetitions; the difference holds nothing of its preparation. The figures to
+//! hold are in `docs/benchmarks/instructions.tsv`; a case may cost [`SLACK`] more than there. They
+//! are those of the programs that the tests use: a second build of everything would take minutes to
+//! say the same, that something got dearer.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +23,8 @@ pub(crate) struct Arguments {
     /// Count in optimised programs and compare with nothing: these are the figures that users get
     #[arg(long, conflicts_with = "update")]
     release: bool,
-    /// Show instead how many nanoseconds a packet takes on this machine, and how many of them each feature
+    /// Show instead how many nanoseconds a packet takes on this machine, and how many of them each
+    /// feature
     #[arg(long, conflicts_with = "update")]
     time: bool,
 }
@@ -41,7 +44,8 @@ struct Figure {
     instructions: f64,
 }
 
-/// Counts all cases; fails when one costs more than it may. With `--time` only shows how long packets take.
+/// Counts all cases; fails when one costs more than it may. With `--time` only shows how long
+/// packets take.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let program = build(arguments.release || arguments.time)?;
     if arguments.time {
@@ -89,7 +93,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// The program that does the cases: as tests have built it, or optimised, as `cargo xtask bench` builds what it measures.
+/// The program that does the cases: as tests have built it, or optimised, as `cargo xtask bench`
+/// builds what it measures.
 fn build(optimised: bool) -> Result<PathBuf> {
     if !optimised {
         workspace::build()?;

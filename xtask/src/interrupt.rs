@@ -1,7 +1,7 @@
 //! Ctrl-C and SIGTERM in the midst of work that has to be cleaned up after.
 //!
-//! The only module of this crate with unsafe code. Blocking the signals instead would do without, but child processes
-//! inherit that, and would not end either.
+//! The only module of this crate with unsafe code. Blocking the signals instead would do without,
+//! but child processes inherit that, and would not end either.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,8 @@ pub(crate) fn defer() -> Result<()> {
         SigSet::empty(),
     );
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
-        // SAFETY: the handler does nothing but store to an atomic, which signal-safety(7) allows at any moment.
+        // SAFETY: the handler does nothing but store to an atomic, which signal-safety(7) allows at
+        // any moment.
         unsafe { sigaction(signal, &action) }.with_context(|| format!("cannot catch {signal}"))?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! `cargo xtask layers`: the direction of dependencies among crates and modules, and the purity of the cores.
+//! `cargo xtask layers`: the direction of dependencies among crates and modules, and the purity of
+//! the cores.
 //!
 //! Reads `cargo metadata`, so it judges what cargo would build and not what a document says.
 

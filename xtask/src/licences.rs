@@ -30,7 +30,8 @@ pub(crate) fn check(run: &Run) -> Result<()> {
     Ok(())
 }
 
-/// `cargo xtask advisories`. It is not part of the tests, because its result changes without a commit.
+/// `cargo xtask advisories`. It is not part of the tests, because its result changes without a
+/// commit.
 pub(crate) fn advisories() -> Result<()> {
     run_shown(
         &mut cargo_deny(&["advisories"])?,

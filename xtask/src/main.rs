@@ -73,13 +73,15 @@ enum Command {
     Cluster(cluster::Action),
     /// Build container images of our programs, reproducibly, without a registry or a daemon
     Images(images::Arguments),
-    /// Build everything that is published of a version: programs, packages, images, charts, manifests, bill of materials
+    /// Build everything that is published of a version: programs, packages, images, charts,
+    /// manifests, bill of materials
     Release(release::Arguments),
     /// Check that crates depend on each other only in the allowed direction, and stay pure
     Layers,
     /// Count which behaviours of a GET VPN are shown by which tests
     Conformance(conformance::Arguments),
-    /// Measure the data path on this machine, alone or next to other VPNs; writes table, JSON and plot
+    /// Measure the data path on this machine, alone or next to other VPNs; writes table, JSON and
+    /// plot
     Bench(bench::Arguments),
     /// Count the instructions of packets, messages and registrations, and compare with before
     Instructions(instructions::Arguments),
@@ -121,7 +123,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// The root of the workspace that cargo runs this in. A copied `target` folder may hold a program that was built elsewhere.
+/// The root of the workspace that cargo runs this in. A copied `target` folder may hold a program
+/// that was built elsewhere.
 fn root() -> &'static Path {
     static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
         let package = std::env::var_os("CARGO_MANIFEST_DIR")

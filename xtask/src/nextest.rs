@@ -109,7 +109,8 @@ impl<'a> Nextest<'a> {
         ]);
         command.env("NEXTEST_EXPERIMENTAL_LIBTEST_JSON", "1");
         command.env("GETVPN_BIN_DIR", workspace::development_directory());
-        // The same cases in every run, so that only a change can change the result. Plain `cargo test` draws new ones.
+        // The same cases in every run, so that only a change can change the result. Plain
+        // `cargo test` draws new ones.
         if std::env::var_os(PROPERTY_SEED).is_none() {
             command.env(PROPERTY_SEED, "9838");
         }
@@ -140,7 +141,8 @@ impl<'a> Nextest<'a> {
         Ok(())
     }
 
-    /// Returns the tests of a stage, named as in nextest's events: `package::binary$module::function`.
+    /// Returns the tests of a stage, named as in nextest's events:
+    /// `package::binary$module::function`.
     fn list(&self, stage: &Stage) -> Result<BTreeSet<String>> {
         let list = processes::run(
             self.command("list", &stage.filter)
@@ -196,7 +198,8 @@ impl<'a> Nextest<'a> {
     }
 }
 
-/// Returns whether each expected test passed, from nextest's events. A test without a result has failed.
+/// Returns whether each expected test passed, from nextest's events. A test without a result has
+/// failed.
 fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
     let passed: BTreeSet<String> = parse(events)
         .filter(|event| event["type"] == "test" && event["event"] == "ok")

@@ -23,13 +23,15 @@ use crate::{root, target_directory, workspace};
 /// Options of `cargo xtask release`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Architecture to build for; repeat it for several. Without it, all that this machine can build for
+    /// Architecture to build for; repeat it for several. Without it, all that this machine can
+    /// build for
     #[arg(long = "arch", value_enum, value_name = "NAME")]
     architectures: Vec<Architecture>,
     /// Build profile of our programs; `dev` is quick, and not for use
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Address of the directory in which the files will be published, for the manifest of the kubectl plugin
+    /// Address of the directory in which the files will be published, for the manifest of the
+    /// kubectl plugin
     #[arg(long, value_name = "URL")]
     published_at: Option<String>,
     /// Address of the repository, for the labels of images
@@ -155,7 +157,8 @@ fn build(profile: &str, system: &debian::System) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Archives of the programs, Debian packages and images for one architecture; answers Debian's packages in the images.
+/// Archives of the programs, Debian packages and images for one architecture; answers Debian's
+/// packages in the images.
 fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Package>> {
     let architecture = build.system.architecture.name();
     for program in PROGRAMS {

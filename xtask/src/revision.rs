@@ -13,14 +13,16 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns the version of programs, images, charts and packages that are built from these sources.
 ///
-/// Only a clean checkout of the tag `v0.2.0` has the version `0.2.0`. Other commits have a pre-release version with their
-/// time and hash, such as `0.2.0-20260102030405.gabcdef1`. Uncommitted changes add their own hash.
+/// Only a clean checkout of the tag `v0.2.0` has the version `0.2.0`. Other commits have a
+/// pre-release version with their time and hash, such as `0.2.0-20260102030405.gabcdef1`.
+/// Uncommitted changes add their own hash.
 pub(crate) fn version() -> &'static str {
     static CACHED: LazyLock<String> = LazyLock::new(|| version_of(root()));
     &CACHED
 }
 
-/// Returns seven digits of the commit, with `-dirty` if files differ from it. `None` outside of a clone.
+/// Returns seven digits of the commit, with `-dirty` if files differ from it. `None` outside of a
+/// clone.
 pub(crate) fn short() -> Option<String> {
     git(
         root(),

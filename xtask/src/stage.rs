@@ -86,7 +86,8 @@ impl Run {
         result.is_ok()
     }
 
-    /// Runs a command without counting it. Its standard output goes to the stage's file with the extension `output`.
+    /// Runs a command without counting it. Its standard output goes to the stage's file with the
+    /// extension `output`.
     pub(crate) fn execute(&self, stage: &str, command: &Command, output: &str) -> Result<bool> {
         interrupt::check()?;
         self.print(&format!("start   {stage}"));
@@ -164,7 +165,8 @@ impl Run {
         *self.counts().skipped.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// Saves the results of the tests for `cargo xtask conformance`. Returns whether every test ran and passed.
+    /// Saves the results of the tests for `cargo xtask conformance`. Returns whether every test ran
+    /// and passed.
     pub(crate) fn save_results(&self) -> Result<bool> {
         let counts = self.counts();
         counts.results.save()?;
@@ -228,7 +230,8 @@ fn status(ok: bool) -> &'static str {
 
 /// Returns a command that uses only the CPU time that the tests leave over.
 pub(crate) fn at_idle_priority(command: &Command) -> Command {
-    // The kernel divides CPU time between sessions first (sched(7), autogroup), so the command gets its own.
+    // The kernel divides CPU time between sessions first (sched(7), autogroup), so the command gets
+    // its own.
     let script = r#"echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@""#;
     with_prefix(&["setsid", "--wait", "sh", "-c", script, "sh"], command)
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask test`: everything that must hold before a change lands.
 //!
-//! Tests that keep both cores busy run one stage after the other, because they time out when they compete. The checks that
-//! only compute run beside them at idle priority.
+//! Tests that keep both cores busy run one stage after the other, because they time out when they
+//! compete. The checks that only compute run beside them at idle priority.
 
 use std::process::Command;
 
@@ -234,8 +234,8 @@ impl Tests<'_> {
         })
     }
 
-    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster. The argument of `tests` runs a stage on the
-    /// cluster, or counts it as skipped if there is none.
+    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster. The argument of
+    /// `tests` runs a stage on the cluster, or counts it as skipped if there is none.
     fn on_cluster(
         &self,
         like: &str,

@@ -1,4 +1,5 @@
-//! `cargo xtask test-upgrade`: builds each release from its commit, installs it on a cluster, and upgrades it.
+//! `cargo xtask test-upgrade`: builds each release from its commit, installs it on a cluster, and
+//! upgrades it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ pub(crate) struct Arguments {
     /// Only the release of this commit; all in `e2e/releases` by default
     #[arg(long, value_name = "COMMIT")]
     release: Option<String>,
-    /// Directory with the files of `cargo xtask release` to upgrade to; a development build by default
+    /// Directory with the files of `cargo xtask release` to upgrade to; a development build by
+    /// default
     #[arg(long, value_name = "DIRECTORY")]
     files: Option<PathBuf>,
     /// Also record the interfaces of each release in `e2e/releases`
@@ -173,7 +175,8 @@ impl Release<'_> {
         })
     }
 
-    /// Installs the release as its users did: its chart, and its images under the tag that the chart names.
+    /// Installs the release as its users did: its chart, and its images under the tag that the
+    /// chart names.
     fn install(&self, place: &Place) -> Result<()> {
         let chart = self.sources().join("charts/getvpn");
         let description = files::read_text(&chart.join("Chart.yaml"))?;

@@ -18,11 +18,13 @@ const COMPILER: &str = "x86_64-w64-mingw32-gcc";
 /// Tells `aws-lc-sys` to take the assembled files that it comes with, instead of an assembler.
 const ASSEMBLED: (&str, &str) = ("AWS_LC_SYS_PREBUILT_NASM", "1");
 
-/// Checks the plugin for Windows, which has least in common with Linux: what is for Linux alone fails here. A check makes no
-/// machine code and links nothing, so `true` stands for the C compiler and the archiver.
+/// Checks the plugin for Windows, which has least in common with Linux: what is for Linux alone
+/// fails here. A check makes no machine code and links nothing, so `true` stands for the C compiler
+/// and the archiver.
 pub(crate) fn check() -> Command {
     let mut command = cargo();
-    // All of the workspace, of which this is one program: so build scripts and compiler plug-ins are those of the lints.
+    // All of the workspace, of which this is one program: so build scripts and compiler plug-ins
+    // are those of the lints.
     command.args(["clippy", "--workspace", "--locked", "--bin", PLUGIN]);
     command.args(["--target", TARGET, "--", "-D", "warnings"]);
     for tool in ["CC", "AR"] {

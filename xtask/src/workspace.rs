@@ -1,7 +1,8 @@
 //! Builds and tests the workspace as one: every command here selects all of its crates.
 //!
-//! What features a dependency has is what the selected crates ask for together. Commands that select one crate or
-//! another would build kube, k8s-openapi and what they need once for each selection, which costs minutes.
+//! What features a dependency has is what the selected crates ask for together. Commands that
+//! select one crate or another would build kube, k8s-openapi and what they need once for each
+//! selection, which costs minutes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,8 +21,9 @@ pub(crate) fn cargo() -> Command {
     outside_of_cargo(Command::new(env!("CARGO")))
 }
 
-/// Runs a command in the workspace, without the variables that `cargo run` set for this program. Build scripts of dependencies
-/// watch them, and would be built again with all that depends on them.
+/// Runs a command in the workspace, without the variables that `cargo run` set for this program.
+/// Build scripts of dependencies watch them, and would be built again with all that depends on
+/// them.
 pub(crate) fn outside_of_cargo(mut command: Command) -> Command {
     command.current_dir(root());
     for (name, _) in std::env::vars_os() {
@@ -61,7 +63,8 @@ pub(crate) fn xtask() -> Command {
     command
 }
 
-/// Builds what the demo runs, for development, and says where it is. The optimised programs would take three times as long.
+/// Builds what the demo runs, for development, and says where it is. The optimised programs would
+/// take three times as long.
 pub(crate) fn build_for_demo() -> Result<PathBuf> {
     println!(
         "building the demo's programs; from nothing that takes some minutes on two cores\n\
@@ -87,8 +90,8 @@ pub(crate) fn program_directory() -> PathBuf {
 
 /// Builds all programs for use on this machine, and says where they are: [`program_directory`].
 ///
-/// They are static. So one build serves this machine, images with nothing beside the program, and hosts with an older C
-/// library.
+/// They are static. So one build serves this machine, images with nothing beside the program, and
+/// hosts with an older C library.
 pub(crate) fn build_for_use(profile: &str) -> Result<PathBuf> {
     let built = build_static(profile, &host()?, &["--bins"], &[], &[])?;
     let programs = program_directory();
@@ -105,7 +108,8 @@ pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Resul
     if architecture == Architecture::own()? {
         return build_static(profile, target, &selected, &[], &[]);
     }
-    // The compiler's own C library for other machines gets no corrections; that of the architecture does.
+    // The compiler's own C library for other machines gets no corrections; that of the architecture
+    // does.
     let libraries = system.library_directory();
     let libraries = libraries.display();
     let flags = [
@@ -116,7 +120,8 @@ pub(crate) fn build_for(profile: &str, names: &[&str], system: &System) -> Resul
     build_static(profile, target, &selected, &flags, &[])
 }
 
-/// Builds for use with more flags for the compiler and more environment, and says where the programs are.
+/// Builds for use with more flags for the compiler and more environment, and says where the
+/// programs are.
 pub(crate) fn build_static(
     profile: &str,
     target: &str,
@@ -129,16 +134,17 @@ pub(crate) fn build_static(
     );
     let mut command = cargo();
     command
-        // A static program cannot be asked for without a target: compiler plug-ins would be static too, which they
-        // cannot be.
+        // A static program cannot be asked for without a target: compiler plug-ins would be static
+        // too, which they cannot be.
         .args(["build", "--locked", "--profile", profile])
         .args(["--target", target])
         .args(["--workspace", "--exclude", "xtask"])
         .args(selected)
-        // Since release 2.34 glibc has the ways to DNS and /etc/hosts in itself, so that a static program resolves
-        // names without any file of the system; a test of the cluster does it.
-        // With debug assertions `gikev2` keeps the keys of an IKE SA for dissectors. No profile and no variable may bring
-        // that into a program that somebody uses: of two such flags the later one, this, holds.
+        // Since release 2.34 glibc has the ways to DNS and /etc/hosts in itself, so that a static
+        // program resolves names without any file of the system; a test of the cluster does it.
+        // With debug assertions `gikev2` keeps the keys of an IKE SA for dissectors. No profile and
+        // no variable may bring that into a program that somebody uses: of two such flags the later
+        // one, this, holds.
         .env("RUSTFLAGS", format!("{FOR_USE} {}", flags.join(" ")).trim())
         .envs(version_variables())
         .envs(environment.iter().copied());

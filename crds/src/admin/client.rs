@@ -1,4 +1,5 @@
-//! Async client of the admin API: mutual TLS, one connection per request, follows the way to the primary.
+//! Async admin API client. Opens one mutual TLS connection per request and follows redirects to the
+//! primary.
 
 mod error;
 
@@ -27,15 +28,17 @@ use crate::admin::status::{
 };
 use crate::policy::GroupPolicy;
 
-/// Largest answer that is read.
+/// Maximum size of a response body.
 const MAXIMUM_ANSWER_OCTETS: usize = 64 << 20;
-/// How long connection and TLS handshake may take unless told otherwise. Nothing was sent before they are done, so
-/// the next address is tried; a key server that was cut off does not use up the time of the whole request.
+/// Default timeout for the TCP connect and for the TLS handshake.
+///
+/// The request has not been sent at that point, so the client can safely try the next address. The
+/// short timeout keeps an unreachable key server from consuming the whole request timeout.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// Most times a request is passed on to another key server.
+/// Maximum number of `NotPrimary` redirects per request.
 const MAXIMUM_REDIRECTS: usize = 4;
 
-/// Client of the admin API of a group of cooperative key servers.
+/// Admin API client for a key server cluster.
 #[derive(Clone)]
 pub struct Client {
     addresses: Vec<String>,
@@ -46,7 +49,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that tries `addresses` (`host:port`) in order and proves itself with the certificate in `tls`.
+    /// Creates a client that tries `addresses` (`host:port`) in order and authenticates with the
+    /// client certificate in `tls`.
     pub fn new(addresses: Vec<String>, tls: Arc<rustls::ClientConfig>) -> Self {
         Self {
             addresses,
@@ -57,52 +61,53 @@ impl Client {
         }
     }
 
-    /// Expects this name in the certificates instead of the host of the address.
+    /// Verifies server certificates against `name` instead of the host part of the address.
     #[must_use]
     pub fn with_server_name(mut self, name: ServerName<'static>) -> Self {
         self.server_name = Some(name);
         self
     }
 
-    /// The same client for other addresses, for example for the primary that a status names.
+    /// Replaces the key server addresses, for example to contact the primary directly.
     #[must_use]
     pub fn at(mut self, addresses: Vec<String>) -> Self {
         self.addresses = addresses;
         self
     }
 
-    /// Limits each request to `timeout` (10 s unless told).
+    /// Sets the per-request timeout. The default is 10 s.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Limits connection and TLS handshake, each, to `timeout` (2 s unless told).
+    /// Sets the timeout that applies separately to the TCP connect and the TLS handshake. The
+    /// default is 2 s.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// State of the first key server that answers.
+    /// Returns the status of the first key server that responds.
     ///
     /// # Errors
-    /// [`ClientError`]; of the last address tried when none answered.
+    /// The [`ClientError`] for the last address tried, if no key server responded.
     pub async fn status(&self) -> Result<ServerStatus, ClientError> {
         self.request(Method::GET, path::STATUS, &()).await
     }
 
-    /// Sets the policy of a group, making the group when it is new.
+    /// Sets the policy of a group, creating the group if it does not exist.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::InvalidPolicy`] when a rule is broken.
+    /// [`ClientError::Refused`] with [`ErrorCode::InvalidPolicy`] if the policy fails validation.
     pub async fn put_group(&self, policy: &GroupPolicy) -> Result<GroupStatus, ClientError> {
         self.request(Method::PUT, &path::group(&policy.name), policy)
             .await
     }
 
-    /// State of a group.
+    /// Returns the status of a group.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
@@ -110,7 +115,7 @@ impl Client {
         self.request(Method::GET, &path::group(name), &()).await
     }
 
-    /// Policy of a group.
+    /// Returns the active policy of a group.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
@@ -118,7 +123,8 @@ impl Client {
         self.request(Method::GET, &path::policy(name), &()).await
     }
 
-    /// Removes a group: its keys are forgotten, its members go on until theirs end.
+    /// Deletes a group and its keys from the key servers. Members keep working until their keys
+    /// expire.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
@@ -126,7 +132,7 @@ impl Client {
         self.request(Method::DELETE, &path::group(name), &()).await
     }
 
-    /// Members of a group.
+    /// Lists the members of a group.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
@@ -134,7 +140,7 @@ impl Client {
         self.request(Method::GET, &path::members(name), &()).await
     }
 
-    /// Makes the next key current now.
+    /// Triggers a rekey that activates the next traffic key immediately.
     ///
     /// # Errors
     /// [`ClientError::Refused`].
@@ -147,7 +153,8 @@ impl Client {
             .await
     }
 
-    /// Excludes a member: it can open nothing new and may not register again until it is admitted.
+    /// Evicts a member. The member cannot decrypt new traffic and cannot register until it is
+    /// readmitted.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`].
@@ -160,10 +167,11 @@ impl Client {
             .await
     }
 
-    /// Evicts a member, and excludes others with the same rekey.
+    /// Evicts a member and excludes additional members in the same rekey.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with [`ErrorCode::BadRequest`] by a key server of version 0.1.
+    /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with
+    /// [`ErrorCode::BadRequest`] if the key server runs version 0.1.
     pub async fn evict_together(
         &self,
         name: &str,
@@ -173,11 +181,11 @@ impl Client {
             .await
     }
 
-    /// Who was evicted from a group.
+    /// Lists the identities evicted from a group.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`], or with [`ErrorCode::BadRequest`] by a key server of an earlier
-    /// release.
+    /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`], or with
+    /// [`ErrorCode::BadRequest`] if the key server predates this endpoint.
     pub async fn evicted(&self, name: &str) -> Result<Vec<EvictedIdentity>, ClientError> {
         self.request(Method::GET, &path::evicted(name), &()).await
     }
@@ -185,13 +193,15 @@ impl Client {
     /// Lets an evicted identity register again.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`] when no such identity was evicted.
+    /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`] when no such identity was
+    /// evicted.
     pub async fn admit(&self, name: &str, request: &AdmitRequest) -> Result<(), ClientError> {
         self.request(Method::POST, &path::admit(name), request)
             .await
     }
 
-    /// Says that members ended. They leave the list, and no key changes now.
+    /// Reports members that have terminated. They are removed from the member list without an
+    /// immediate rekey.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].
@@ -213,10 +223,11 @@ impl Client {
             .await
     }
 
-    /// Replaces the signing key by a new one.
+    /// Replaces the signing key with a newly generated key.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::SigningKeyConflict`] when the label is that of the present key.
+    /// [`ClientError::Refused`] with [`ErrorCode::SigningKeyConflict`] if the current key already
+    /// has the requested label.
     pub async fn rotate_signing_key(
         &self,
         name: &str,
@@ -229,7 +240,8 @@ impl Client {
     /// Imports a signing key.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::SigningKeyConflict`] or [`ErrorCode::InvalidSigningKey`].
+    /// [`ClientError::Refused`] with [`ErrorCode::SigningKeyConflict`] or
+    /// [`ErrorCode::InvalidSigningKey`].
     pub async fn import_signing_key(
         &self,
         name: &str,
@@ -239,7 +251,7 @@ impl Client {
             .await
     }
 
-    /// Asks the primary to hand leadership on.
+    /// Requests that the primary transfer leadership to another key server.
     ///
     /// # Errors
     /// [`ClientError::Refused`].
@@ -247,16 +259,16 @@ impl Client {
         self.request(Method::POST, path::STEP_DOWN, &()).await
     }
 
-    /// Removes a key server from the group; its data directory is not taken in again.
+    /// Removes a key server from the Raft cluster. It cannot rejoin with the same data directory.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with [`ErrorCode::PeerNotFound`], or with [`ErrorCode::NoQuorum`] when nobody could
-    /// take over from the one that is to go.
+    /// [`ClientError::Refused`] with [`ErrorCode::PeerNotFound`], or with [`ErrorCode::NoQuorum`]
+    /// if no other key server could take over.
     pub async fn remove_peer(&self, name: &str) -> Result<(), ClientError> {
         self.request(Method::DELETE, &path::peer(name), &()).await
     }
 
-    /// Sends one request to the first address that answers, then wherever `NotPrimary` points.
+    /// Sends a request to the first address that responds, following `NotPrimary` redirects.
     async fn request<B: Serialize + Sync, A: DeserializeOwned>(
         &self,
         method: Method,
@@ -278,7 +290,8 @@ impl Client {
         let mut last = ClientError::NoAddress;
         for address in &self.addresses {
             match self.follow(address, &method, path, octets.clone()).await {
-                // Nothing was sent, or nothing was done: another key server may do it.
+                // The request was not sent or had no effect, so it is safe to try the next key
+                // server.
                 Err(
                     error @ (ClientError::Address { .. }
                     | ClientError::Connect { .. }
@@ -391,7 +404,7 @@ impl Client {
             Ok::<_, ClientError>((status, body.to_bytes()))
         };
         let driver = async {
-            // The connection's own error shows as an error of the request.
+            // A connection error also fails the request, so it can be ignored here.
             let _closed = connection.await;
             std::future::pending::<()>().await;
         };
@@ -404,7 +417,7 @@ impl Client {
     }
 }
 
-/// The result of `work`, or that it took too long.
+/// Awaits `future`, failing with `TimedOut` after `limit`.
 async fn within<T>(
     limit: Duration,
     work: impl Future<Output = std::io::Result<T>>,
@@ -414,7 +427,7 @@ async fn within<T>(
         .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
 }
 
-/// Whether a refusal says that another key server may still do it.
+/// Returns whether the request was rejected in a way that allows a retry on another key server.
 fn not_done(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { status: 409 | 503, body }
         if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))

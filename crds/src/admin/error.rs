@@ -1,24 +1,25 @@
-//! What the admin API answers when it does not do what was asked.
+//! Error responses of the admin API.
 
 use serde::{Deserialize, Serialize};
 
-/// Body of every answer with a status of 400 or more.
+/// Body of every response with a status of 400 or above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ErrorBody {
-    /// Stable code, for programs.
+    /// Stable, machine-readable error code.
     pub code: ErrorCode,
-    /// One sentence for people: what was refused, why, and the remedy.
+    /// Human-readable sentence with the failed operation, the cause and the remedy.
     pub message: String,
-    /// Admin address (`host:port`) of the primary, when this key server is not it and knows who is.
+    /// Admin address (`host:port`) of the primary, if another key server is known to be the
+    /// primary.
     #[serde(default)]
     pub primary: Option<String>,
 }
 
-/// Stable reasons of a refusal.
+/// Stable error codes of the admin API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ErrorCode {
-    /// 409: only the primary does this; follow `primary`.
+    /// 409: only the primary handles this request; retry at the address in `primary`.
     NotPrimary,
     /// 503: no quorum of key servers can be reached; nothing was changed.
     NoQuorum,
@@ -28,27 +29,28 @@ pub enum ErrorCode {
     MemberNotFound,
     /// 404: no such key server.
     PeerNotFound,
-    /// 422: the policy breaks a rule; the message names field, value, rule and remedy.
+    /// 422: the policy failed validation; the message gives the field, value, constraint and
+    /// remedy.
     InvalidPolicy,
-    /// 409: the state moved on under the request; read it again and repeat.
+    /// 409: the state was modified concurrently; re-read the state and retry.
     Superseded,
-    /// 409: a different signing key already has this label; approve the overwrite to replace it.
+    /// 409: a different signing key already has this label; set `overwrite` to replace that key.
     SigningKeyConflict,
     /// 422: the signing key cannot be used (format, passphrase, size).
     InvalidSigningKey,
-    /// 400: the body is not what the path expects.
+    /// 400: the request body is invalid for this endpoint.
     BadRequest,
-    /// 403: the client's certificate is for reading alone.
+    /// 403: the client certificate grants read-only access.
     Forbidden,
-    /// 504: not committed in time, or not before another key server became the primary; it may still happen. Read the state
-    /// before repeating.
+    /// 504: the change was not committed before the timeout or before the primary changed. It may
+    /// still take effect, so read the state before retrying.
     Unknown,
-    /// 500: a fault of the key server.
+    /// 500: internal error in the key server.
     Internal,
 }
 
 impl ErrorCode {
-    /// HTTP status that goes with this code.
+    /// Returns the HTTP status for this error code.
     pub const fn http_status(self) -> u16 {
         match self {
             Self::NotPrimary | Self::Superseded | Self::SigningKeyConflict => 409,

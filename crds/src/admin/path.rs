@@ -1,13 +1,15 @@
-//! Paths of the admin API: one place for server and client.
+//! URL paths of the admin API, shared by the server and the client.
 
 /// `GET`: [`ServerStatus`](crate::admin::status::ServerStatus).
 pub const STATUS: &str = "/v1/status";
 
-/// `POST`: the primary hands leadership to another key server.
+/// `POST`: the primary transfers leadership to another key server.
 pub const STEP_DOWN: &str = "/v1/step-down";
 
-/// `DELETE`: takes the vote of a key server away and removes it from the group. The primary does it; when it is asked
-/// to remove itself it hands leadership on first and answers with the new primary.
+/// `DELETE`: removes a key server from the Raft voters and from the cluster.
+///
+/// The primary handles the request. If the target is the primary itself, it first transfers
+/// leadership and redirects the client to the new primary.
 pub fn peer(name: &str) -> String {
     format!("/v1/peers/{name}")
 }
@@ -15,12 +17,13 @@ pub fn peer(name: &str) -> String {
 /// `GET`: names of all groups.
 pub const GROUPS: &str = "/v1/groups";
 
-/// `PUT` [`GroupPolicy`](crate::policy::GroupPolicy), `GET` [`GroupStatus`](crate::admin::status::GroupStatus), `DELETE`.
+/// `PUT` [`GroupPolicy`](crate::policy::GroupPolicy), `GET`
+/// [`GroupStatus`](crate::admin::status::GroupStatus), `DELETE`.
 pub fn group(name: &str) -> String {
     format!("/v1/groups/{name}")
 }
 
-/// `GET`: the policy that is in force.
+/// `GET`: the group's active policy.
 pub fn policy(name: &str) -> String {
     format!("/v1/groups/{name}/policy")
 }

@@ -1,4 +1,4 @@
-//! Bodies of requests to the admin API and of their direct answers.
+//! Request bodies of the admin API and the corresponding response bodies.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,19 +6,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyRequest {
-    /// Also replace the staged keys and delete all old ones; without it the staged key simply becomes current early.
+    /// Whether to also replace the staged keys and delete all old keys. If false, the staged key is
+    /// only activated early.
     pub replace: bool,
-    /// Also make a new key encryption key (new Rekey SA).
+    /// Whether to also generate a new KEK (a new Rekey SA).
     pub key_encryption_key: bool,
 }
 
-/// Answer to a rekey or an eviction: it is committed, delivery goes on.
+/// Response to a rekey or eviction request. The change is committed, but delivery to members may
+/// still be in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RekeyAccepted {
     /// Generation of the group's keys after the change.
     pub generation: u64,
-    /// Members the rekey is sent to.
+    /// Number of members the rekey is sent to.
     pub members: u32,
 }
 
@@ -26,7 +28,7 @@ pub struct RekeyAccepted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictRequest {
-    /// Identity as the member list shows it, or its registration ID in hexadecimal.
+    /// The member's identity as shown in the member list, or its registration ID in hexadecimal.
     pub member: String,
 }
 
@@ -36,34 +38,38 @@ pub struct EvictRequest {
 pub struct EvictTogetherRequest {
     /// The member to evict, as in [`EvictRequest`].
     pub member: String,
-    /// At most [`Self::MAX_OTHERS`] registered members, named in the same way. They get no new keys either, but may register
-    /// again if the group's policy admits them.
+    /// Up to [`Self::MAX_OTHERS`] additional registered members, in the same format as `member`.
+    /// They are also excluded from the new keys, but may register again if the group's policy
+    /// admits them.
     pub others: Vec<String>,
 }
 
 impl EvictTogetherRequest {
-    /// The keys that exclude this many others fit into one rekey, also in a full group.
+    /// Maximum length of `others`. Excluding this many members fits in one rekey message, even in a
+    /// full group.
     pub const MAX_OTHERS: usize = 63;
 }
 
-/// Body of `POST …/admit`: an evicted identity may register again.
+/// Body of `POST …/admit`, which allows an evicted identity to register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdmitRequest {
-    /// Identity as the member list showed it.
+    /// The evicted identity, as it appeared in the member list.
     pub member: String,
 }
 
-/// Body of `POST …/departed`: members that ended and could not say so themselves. They may register again.
+/// Body of `POST …/departed`, which reports members that terminated without deregistering. They may
+/// register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DepartedRequest {
-    /// Their registration IDs as the member list showed them. One that is not in the list any more is passed over: its member
-    /// left, or registered again and has another one.
+    /// Registration IDs of the terminated members, as shown in the member list. Unknown IDs are
+    /// ignored, because the member has already left or has re-registered under a new ID.
     pub registration_ids: Vec<String>,
 }
 
-/// Body of `POST …/signing-key/export`. The passphrase travels only inside the mutual TLS connection.
+/// Body of `POST …/signing-key/export`. The passphrase travels only inside the mutual TLS
+/// connection.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SigningKeyExportRequest {
@@ -71,7 +77,7 @@ pub struct SigningKeyExportRequest {
     pub passphrase: String,
 }
 
-/// Answer to a signing key export.
+/// Response to a signing key export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SigningKeyExport {
@@ -79,16 +85,17 @@ pub struct SigningKeyExport {
     pub label: String,
     /// `ENCRYPTED PRIVATE KEY` in PEM (PKCS#8, RFC 5958).
     pub encrypted_pem: String,
-    /// Fingerprint of the public half, as in the status.
+    /// Fingerprint of the public key, as shown in the group status.
     pub fingerprint: String,
 }
 
-/// Body of `POST …/signing-key/rotate`: a new key is made, and the present one signs the rekey that tells the members.
+/// Body of `POST …/signing-key/rotate`, which generates a new signing key. The current key signs
+/// the rekey that announces the new key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SigningKeyRotationRequest {
-    /// Label of the new key, 1 to 64 characters, not that of the present one; without it the present label with the next
-    /// number.
+    /// Label of the new key: 1 to 64 characters, different from the current label. Defaults to the
+    /// current label with its number incremented.
     pub label: Option<String>,
 }
 
@@ -100,9 +107,9 @@ pub struct SigningKeyImportRequest {
     pub label: String,
     /// `ENCRYPTED PRIVATE KEY` in PEM (PKCS#8).
     pub encrypted_pem: String,
-    /// Passphrase that opens it.
+    /// Passphrase that decrypts `encrypted_pem`.
     pub passphrase: String,
-    /// Approves that a different key of the same label is replaced.
+    /// Whether to replace a different key that has the same label.
     #[serde(default)]
     pub overwrite: bool,
 }

@@ -1,31 +1,31 @@
-//! What the key server tells about itself, its groups and its members. Never a key.
+//! Status of a key server, its groups and their members. Never contains key material.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Role of a key server among the cooperative key servers.
+/// Role of a key server in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ServerRole {
-    /// The one that mints keys and sends rekeys.
+    /// Generates keys and sends rekeys.
     Primary,
     /// Serves registrations; the primary is known.
     Secondary,
-    /// Cannot reach a quorum: mints nothing. Members are registered with the keys that are committed, as far as the
-    /// group's policy lets it.
+    /// Cannot reach a quorum and generates no keys. Still registers members with already committed
+    /// keys, if the group's policy allows it.
     NoQuorum,
 }
 
-/// Answer of `GET /v1/status`.
+/// Response to `GET /v1/status`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
     /// Name of this key server.
     pub name: String,
-    /// Version of the program.
+    /// Version of the key server binary.
     pub version: String,
-    /// Name of the state that the cooperative key servers share; another one when they began again without it. Absent before
-    /// this key server has a part in one.
+    /// ID of the Raft cluster. Changes if the key servers bootstrap again without their state.
+    /// Absent until this key server joins a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formation: Option<String>,
     /// Role of this key server.
@@ -38,87 +38,91 @@ pub struct ServerStatus {
     pub term: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// All cooperative key servers, this one included, by name.
+    /// All key servers in the cluster, including this server, sorted by name.
     pub peers: Vec<PeerStatus>,
-    /// Key servers that this one refused lately: they hold the state of another group of key servers, or no configuration names
-    /// them. One that takes part all the same, from before it was left out of the configuration, is among them.
+    /// Peers that were recently rejected because they hold another cluster's state or are not
+    /// configured. Includes peers that were removed from the configuration but are still Raft
+    /// members.
     #[serde(default)]
     pub refused_peers: Vec<RefusedPeer>,
-    /// All groups, by name.
+    /// All groups, sorted by name.
     pub groups: Vec<GroupStatus>,
-    /// Whether it lets clients with a certificate for reading change nothing. Earlier versions take them for administrators.
+    /// Whether the key server enforces read-only client certificates. Earlier versions treat such
+    /// clients as administrators.
     #[serde(default)]
     pub knows_readers: bool,
     /// Seconds since this process started.
     pub uptime_seconds: u64,
-    /// The volume with the data directory; absent when the system does not tell.
+    /// Usage of the volume that holds the data directory; absent if the OS does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeStatus>,
 }
 
-/// Room on the volume with a key server's data directory. One without any ends the key server.
+/// Disk usage of a key server's data volume. The key server exits if the volume fills up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeStatus {
-    /// Octets that the key server can still write.
+    /// Bytes available to the key server.
     pub free_octets: u64,
-    /// Octets altogether.
+    /// Total size of the volume in bytes.
     pub size_octets: u64,
-    /// Whether there is little left, so that somebody should make room.
+    /// Whether free space is low enough to need an administrator's attention.
     pub nearly_full: bool,
 }
 
-/// A cooperative key server as seen by the one that answers.
+/// Status of a Raft peer, as seen by the responding key server.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
-    /// Its name.
+    /// Name of the peer.
     pub name: String,
-    /// Its address for the cooperative protocol (`host:port`).
+    /// Raft address of the peer (`host:port`).
     pub address: String,
-    /// Its priority, 1 to 100; the highest should be primary.
+    /// Priority of the peer, 1 to 100. The peer with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Whether it votes; learners serve registrations only.
+    /// Whether the peer is a Raft voter. Learners only serve registrations.
     pub voter: bool,
-    /// Whether it is the primary.
+    /// Whether the peer is the primary.
     pub primary: bool,
-    /// Whether it answers. Only the primary knows; `None` elsewhere.
+    /// Whether the peer is reachable. `None` unless the responding key server is the primary.
     pub reachable: Option<bool>,
-    /// Log entries it is behind the primary. Only the primary knows.
+    /// Number of log entries by which the peer lags the primary. Reported only by the primary.
     pub lag: Option<u64>,
-    /// Messages of the cooperative protocol that the key server which answers sent to it since it started.
+    /// Number of messages sent to the peer since the responding key server started.
     #[serde(default)]
     pub messages_sent: u64,
-    /// Messages of the cooperative protocol that the key server which answers received from it since it started.
+    /// Number of messages received from the peer since the responding key server started.
     #[serde(default)]
     pub messages_received: u64,
-    /// Octets of the messages sent.
+    /// Total bytes of the messages sent to the peer.
     #[serde(default)]
     pub octets_sent: u64,
-    /// Octets of the messages received.
+    /// Total bytes of the messages received from the peer.
     #[serde(default)]
     pub octets_received: u64,
 }
 
-/// Somebody who was evicted from a group and may not register.
+/// An identity that was evicted from a group and may not register.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedIdentity {
-    /// The identity as the member list shows it.
+    /// The identity as shown in the member list.
     pub identity: String,
-    /// The same as an eviction takes it from key servers that never saw the member: the subject of a certificate in DER.
+    /// Lossless form of the identity, with a certificate subject in DER. An eviction request
+    /// accepts this form even if the key servers have never seen the member.
     pub exact: String,
 }
 
-/// A key server that is not admitted.
+/// A key server that was rejected as a Raft peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RefusedPeer {
-    /// Its name.
+    /// Name of the peer.
     pub name: String,
-    /// Its address for the cooperative protocol (`host:port`).
+    /// Raft address of the peer (`host:port`).
     pub address: String,
-    /// Why it is refused; for one with the state of others, with both signing keys of each group where they differ.
+    /// Reason for the rejection. If the peer holds another cluster's state, the reason lists both
+    /// signing keys for each group whose keys differ.
     pub reason: String,
 }
 
@@ -128,101 +132,105 @@ pub struct RefusedPeer {
 pub struct GroupStatus {
     /// Name of the group.
     pub name: String,
-    /// Number of the group, the 4-octet IDg.
+    /// Group ID, sent as the 4-byte IDg.
     pub group_id: u32,
-    /// Epoch: raised when everybody has to register again (Sender-IDs exhausted, restore).
+    /// Epoch, incremented when all members must re-register (after Sender-ID exhaustion or a
+    /// restore).
     pub epoch: u64,
-    /// Generation: raised by every committed change of keys.
+    /// Key generation, incremented by every committed key change.
     pub generation: u64,
-    /// Revision of the policy in force.
+    /// Revision of the active policy.
     pub policy_revision: u64,
-    /// What may protect a registration, the preferred one first, as in `AES256GCM-SHA384-X25519MLKEM768`.
+    /// IKE proposals accepted for registration, in order of preference, such as
+    /// `AES256GCM-SHA384-X25519MLKEM768`.
     #[serde(default)]
     pub proposals: Vec<String>,
-    /// Current and staged traffic encryption keys, without the keys.
+    /// Metadata of the current and staged TEKs.
     pub traffic_keys: Vec<TrafficKeyStatus>,
     /// The Rekey SA, when the group has one.
     pub rekey_sa: Option<RekeySaStatus>,
     /// Time until the next planned rekey, in milliseconds.
     pub next_rekey_ms: Option<u64>,
-    /// Time until members hold no key any more for something that the group protects, in milliseconds.
+    /// Time until members run out of keys for any of the group's SAs, in milliseconds.
     #[serde(default)]
     pub keys_left_ms: Option<u64>,
-    /// For how long that rekey is overdue, in milliseconds.
+    /// Time by which the next scheduled rekey is overdue, in milliseconds.
     #[serde(default)]
     pub rekey_overdue_ms: u64,
-    /// Why the next planned rekey will happen.
+    /// Reason for the next scheduled rekey.
     pub next_rekey_reason: Option<String>,
-    /// The last rekey, when there was one.
+    /// The most recent rekey, if any.
     pub last_rekey: Option<LastRekeyStatus>,
-    /// Rekeys sent since the group was made, by cause.
+    /// Number of rekeys sent since the group was created, by cause.
     pub rekeys: RekeyCounts,
-    /// Members registered now.
+    /// Number of currently registered members.
     pub members: u32,
     /// Sender-IDs granted in this epoch.
     pub sender_ids_used: u64,
-    /// Sender-IDs an epoch can grant, without those that are set aside for key servers that lose the quorum.
+    /// Number of Sender-IDs available per epoch, excluding those reserved for registrations without
+    /// a quorum.
     pub sender_ids_capacity: u64,
-    /// Sender-IDs that the key server which answers can grant by itself when it loses the quorum.
+    /// Number of reserved Sender-IDs that the responding key server can grant without a quorum.
     #[serde(default)]
     pub sender_ids_set_aside: u32,
-    /// Members that the key server which answers registered without a quorum, and that have not registered again yet.
+    /// Number of members that the responding key server registered without a quorum and that have
+    /// not re-registered since.
     #[serde(default)]
     pub members_without_quorum: u32,
     /// Group pseudotime in milliseconds (time-based anti-replay); 0 before the first member.
     pub pseudotime_ms: u64,
     /// The key that signs rekeys; `None` until it is generated or imported.
     pub signing_key: Option<SigningKeyStatus>,
-    /// The key that will sign rekeys once every member knows it.
+    /// The key that will sign rekeys once every member has received its public key.
     #[serde(default)]
     pub next_signing_key: Option<SigningKeyStatus>,
-    /// About members that speak GDOI; absent when the group admits none.
+    /// GDOI status; absent if the group does not admit GDOI members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiStatus>,
 }
 
-/// What admitting GDOI means for a group.
+/// Status of a group that admits GDOI members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GdoiStatus {
-    /// Those of the registered members that speak it.
+    /// Number of registered members that use GDOI.
     pub members: u32,
-    /// What the security of the group loses, one sentence each.
+    /// Security properties that the group loses by admitting GDOI members, one sentence each.
     pub losses: Vec<String>,
 }
 
-/// A traffic encryption key (Data-Security SA) without its key.
+/// Metadata of a TEK (Data-Security SA), without key material.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TrafficKeyStatus {
-    /// Name of the security association it belongs to.
+    /// Name of the security association that the key belongs to.
     pub security_association: String,
-    /// 4 or 6.
+    /// IP version: 4 or 6.
     pub address_family: u8,
     /// SPI in hexadecimal, 8 digits.
     pub spi: String,
-    /// Number of the key within its association: 1 for the first.
+    /// Sequence number of the key within its security association, starting at 1.
     pub number: u64,
     /// `Current`, `Staged` or `Retiring`.
     pub state: TrafficKeyState,
-    /// Time until senders start to use it, in milliseconds; 0 when they already do.
+    /// Time until senders start using the key, in milliseconds; 0 if the key is already in use.
     pub activates_in_ms: u64,
-    /// Time until it must not be used any more, in milliseconds.
+    /// Time until the key expires, in milliseconds.
     pub lifetime_left_ms: u64,
 }
 
-/// Place of a traffic encryption key in its life.
+/// Lifecycle state of a TEK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrafficKeyState {
-    /// Senders use it.
+    /// In use by senders.
     Current,
-    /// Members hold it; it is not used yet.
+    /// Distributed to members but not yet in use.
     Staged,
-    /// A later key is in use; receivers still accept it for a moment.
+    /// Superseded by a newer key, but still accepted by receivers for a short time.
     Retiring,
 }
 
-/// The Rekey SA (key encryption key) without its keys.
+/// Metadata of the Rekey SA (KEK), without key material.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RekeySaStatus {
@@ -230,51 +238,53 @@ pub struct RekeySaStatus {
     pub spi: String,
     /// Message ID of the next GSA_REKEY.
     pub next_message_id: u32,
-    /// Time until it must be replaced, in milliseconds.
+    /// Time until the Rekey SA must be replaced, in milliseconds.
     pub lifetime_left_ms: u64,
 }
 
-/// Delivery of the last rekey.
+/// Delivery status of the most recent rekey.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LastRekeyStatus {
-    /// Why it was sent (stable word).
+    /// Stable, machine-readable reason for the rekey.
     pub reason: String,
-    /// Its Message ID.
+    /// Message ID of the rekey.
     pub message_id: u32,
-    /// When it was committed: UNIX time in milliseconds.
+    /// Commit time of the rekey, as UNIX time in milliseconds.
     pub committed_unix_ms: u64,
-    /// Members that acknowledged it. Only the primary knows; `None` elsewhere.
+    /// Number of members that acknowledged the rekey. `None` unless the responding key server is
+    /// the primary.
     pub acknowledged: Option<u32>,
-    /// Members it was sent to.
+    /// Number of members the rekey was sent to.
     pub addressed: u32,
-    /// Whether delivery is over (all acknowledged or attempts used up).
+    /// Whether delivery has finished: all members acknowledged, or the retransmissions are
+    /// exhausted.
     pub complete: bool,
 }
 
-/// Rekeys since the group was made, by cause.
+/// Number of rekeys since the group was created, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RekeyCounts {
-    /// A traffic encryption key followed another on schedule.
+    /// Scheduled TEK rotations.
     pub traffic_key: u64,
-    /// The key encryption key was replaced on schedule or on request.
+    /// Scheduled or requested KEK rotations.
     pub key_encryption_key: u64,
-    /// The policy changed.
+    /// Rekeys caused by a policy change.
     pub policy: u64,
-    /// Asked for by an administrator.
+    /// Rekeys requested by an administrator.
     pub triggered: u64,
-    /// A member was evicted (two messages each).
+    /// Rekeys caused by an eviction. Each eviction sends two messages.
     pub eviction: u64,
-    /// A new epoch.
+    /// Rekeys that started a new epoch.
     pub epoch: u64,
 }
 
-/// The key that signs rekeys, public facts only.
+/// Public metadata of the key that signs rekeys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SigningKeyStatus {
-    /// Its label.
+    /// Label of the key.
     pub label: String,
     /// `RSASSA-PSS 3072` or `Ed25519`.
     pub algorithm: String,
@@ -282,7 +292,7 @@ pub struct SigningKeyStatus {
     pub fingerprint: String,
 }
 
-/// One line of the member list.
+/// An entry in the member list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberRow {
@@ -290,38 +300,40 @@ pub struct MemberRow {
     pub identity: String,
     /// Registration ID in hexadecimal, 16 digits.
     pub registration_id: String,
-    /// Where its rekeys are sent.
+    /// Address to which the member's rekeys are sent.
     pub address: SocketAddr,
-    /// Name of the key server it registered with.
+    /// Name of the key server that the member registered with.
     pub key_server: String,
-    /// Its Sender-IDs; empty for a receive-only member.
+    /// The member's Sender-IDs; empty for a receive-only member.
     pub sender_ids: Vec<u32>,
-    /// When it registered: UNIX time in milliseconds.
+    /// Registration time, as UNIX time in milliseconds.
     pub registered_unix_ms: u64,
-    /// Last acknowledgement: UNIX time in milliseconds. Only the primary knows.
+    /// Time of the last rekey acknowledgement, as UNIX time in milliseconds. Reported only by the
+    /// primary.
     pub last_acknowledgement_unix_ms: Option<u64>,
-    /// Rekeys in a row it did not acknowledge.
+    /// Number of consecutive rekeys that the member did not acknowledge.
     pub missed_rekeys: u32,
-    /// Whether it can acknowledge rekeys.
+    /// Whether the member supports rekey acknowledgements.
     pub acknowledges: bool,
-    /// Whether it is known to be there.
+    /// Liveness of the member, inferred from rekey acknowledgements.
     #[serde(default)]
     pub activity: MemberActivity,
-    /// Version it told, when it told one.
+    /// Software version reported by the member, if any.
     pub version: Option<String>,
-    /// Whether it speaks GDOI; absent for G-IKEv2.
+    /// Whether the member uses GDOI; omitted for G-IKEv2 members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gdoi: bool,
 }
 
-/// What acknowledgements tell of a member. Nobody acknowledges a multicast rekey, so nothing is known then.
+/// Liveness of a member, inferred from rekey acknowledgements. Multicast rekeys are not
+/// acknowledged, so they leave liveness unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberActivity {
-    /// It acknowledged the last rekey, or there was none since it registered.
+    /// The member acknowledged the last rekey, or no rekey has occurred since it registered.
     Active,
-    /// It did not acknowledge the last rekey.
+    /// The member did not acknowledge the last rekey.
     Silent,
-    /// It is not asked for acknowledgements.
+    /// Acknowledgements are not requested from the member.
     #[default]
     Unknown,
 }

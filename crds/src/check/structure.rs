@@ -1,6 +1,7 @@
-//! Compares a value with the structure of a schema: types, required and unknown fields, bounds, lists.
+//! Structural schema validation: types, required and unknown fields, bounds and list uniqueness.
 //!
-//! Only what our own schemas use is known here; the tests in `tests/schema.rs` refuse a schema with anything else.
+//! Only the keywords that our own schemas use are supported. The tests in `tests/schema.rs` fail if
+//! a schema uses any other keyword.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::{Violation, words};
 
-/// Fields of `metadata` that a user may write or a cluster adds.
+/// Known `metadata` fields, whether set by users or by the API server.
 const METADATA: [&str; 14] = [
     "annotations",
     "creationTimestamp",
@@ -26,7 +27,7 @@ const METADATA: [&str; 14] = [
     "uid",
 ];
 
-/// Everything in which `object` differs from `schema`.
+/// Returns all structural violations of `schema` in `object`.
 pub(super) fn violations(schema: &Value, object: &Value) -> Vec<Violation> {
     let mut found = Found(Vec::new());
     found.node(schema, object, "");
@@ -127,7 +128,7 @@ impl Found {
         }
         let properties = schema.get("properties").and_then(Value::as_object);
         let others = schema.get("additionalProperties");
-        // `metadata` has its own check.
+        // `metadata` is validated separately by `check_metadata`.
         let open = field == "metadata" || (properties.is_none() && others.is_none());
         for (key, value) in object {
             if let Some(schema) = properties.and_then(|properties| properties.get(key)) {
@@ -210,7 +211,7 @@ impl Found {
     }
 }
 
-/// The message for a field nobody knows, with the known one that is most alike.
+/// Returns the error message for an unknown field, suggesting the most similar known field.
 fn unknown<'a>(known: impl Iterator<Item = &'a str>, key: &str) -> String {
     let distance = |name: &str| strsim::levenshtein(&name.to_lowercase(), &key.to_lowercase());
     let nearest = known.map(|name| (distance(name), name)).min();
@@ -229,7 +230,7 @@ fn quoted(value: &Value) -> String {
     }
 }
 
-/// What the schema language calls the type of a value.
+/// Returns the JSON Schema type name of `value`.
 fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -246,7 +247,7 @@ fn is_whole(number: &serde_json::Number) -> bool {
     number.as_f64().is_some_and(|number| number.fract() == 0.0)
 }
 
-/// What people call the type of a value.
+/// Describes the type of `value` for error messages.
 fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "nothing",

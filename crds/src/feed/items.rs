@@ -11,31 +11,34 @@ use crate::is_default;
 use crate::services::{EndpointState, ServiceProtocol, Services};
 use crate::v1alpha1::MigrationStep;
 
-/// What the members of a group know about the cluster. It contains no names or labels of pods and Services.
+/// The cluster state that is distributed to the members of a group. Contains no names or labels of
+/// pods or Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Items {
     /// The roster: the addresses of the group's pods.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
-    /// The members whose step is lower than `Bidirectional`.
+    /// The migration step of each member that has not reached `Bidirectional`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
     /// The addresses of all nodes, at which node ports are translated.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
-    /// The networks of cluster IPs. Members drop packets to addresses there that they neither translate nor find in `passed`.
+    /// The Service CIDRs. Members drop packets to an address in these ranges unless they translate
+    /// it or it is listed in `passed`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub service_networks: BTreeSet<IpNet>,
-    /// The cluster IPs of Services that do not lead to members.
+    /// The cluster IPs of Services that have no member as an endpoint.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub passed: BTreeSet<IpAddr>,
-    /// The ports that members translate, by an opaque key.
+    /// The Service ports that members translate, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, Port>,
 }
 
-/// Ports by their keys. Few of them change at a time, so the operator does not copy them to compare them.
+/// Service ports indexed by key. The values can be borrowed, so the operator can diff them without
+/// cloning the unchanged majority.
 pub type Ports<'a> = BTreeMap<&'a str, Cow<'a, Port>>;
 
 /// A port of a Service, or a host port of a member.
@@ -53,9 +56,9 @@ pub struct Port {
 /// An address and port that clients connect to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Frontend {
-    /// The protocol.
+    /// The transport protocol.
     pub protocol: ServiceProtocol,
-    /// The address. A node port has none: it is open at all [`Items::nodes`].
+    /// The frontend address. `None` for a node port, which is open on all [`Items::nodes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// The port.
@@ -66,17 +69,18 @@ pub struct Frontend {
     /// Whether a client keeps its endpoint (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub affinity: bool,
-    /// Whether no member is behind the Service, so that a client may leave it to the node.
+    /// Whether the Service has no member as an endpoint, so that a client may leave the translation
+    /// to the node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// If set, only clients in this namespace translate the address. The author of a Service can write any address into
-    /// `externalIPs`, and must not redirect the traffic of other namespaces.
+    /// If set, only clients in this namespace translate the address. The author of a Service can
+    /// write any address into `externalIPs`, and must not redirect the traffic of other namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
 
 impl Frontend {
-    /// Returns a frontend without special behaviour.
+    /// Creates a frontend with all options disabled.
     pub const fn new(protocol: ServiceProtocol, address: Option<IpAddr>, port: u16) -> Self {
         Self {
             protocol,
@@ -95,13 +99,13 @@ impl Frontend {
 pub struct Endpoint {
     /// The address and port.
     pub address: SocketAddr,
-    /// Whether it takes new connections.
+    /// Whether the endpoint accepts new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub state: EndpointState,
-    /// The name of its node.
+    /// The name of the endpoint's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Box<str>>,
-    /// The topology hints of its EndpointSlice.
+    /// The topology hints from the EndpointSlice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hints: Option<Box<Hints>>,
 }
@@ -128,8 +132,10 @@ pub struct Hints {
 }
 
 impl Port {
-    /// Returns the endpoints that kube-proxy would use on `node`. With `local`, these are the node's own. Otherwise hints select
-    /// them, if every ready endpoint has hints and one of them names the node or its zone.
+    /// Returns the endpoints that kube-proxy would use on `node`.
+    ///
+    /// With `local`, only endpoints on that node are returned. Otherwise topology hints apply if
+    /// every ready endpoint has hints and at least one hint matches the node or its zone.
     pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
         let all = || self.endpoints.iter();
         if local {
@@ -193,7 +199,7 @@ impl Update {
         )
     }
 
-    /// Like [`Self::between`], with `ports` in place of those of `new`.
+    /// Like [`Self::between`], but uses `ports` instead of `new.ports`.
     pub fn with_ports(old: &Items, new: &Items, mut ports: Ports<'_>) -> Self {
         let (mut remove, mut add) = (old.difference(new), new.difference(old));
         for (key, before) in &old.ports {
@@ -273,7 +279,7 @@ fn patch<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTre
     set.extend(add.iter().cloned());
 }
 
-/// Converts the Services of a configuration.
+/// Converts the Services in a member configuration to feed items.
 impl From<&Services> for Items {
     fn from(services: &Services) -> Self {
         let mut ports = BTreeMap::new();

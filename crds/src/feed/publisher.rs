@@ -6,43 +6,45 @@ use serde::Serialize;
 
 use super::{Items, Line, Response, Update, encode};
 
-/// The current state of a feed, and how far each subscriber has applied it.
+/// The current state of a feed and each subscriber's acknowledgement progress.
 ///
-/// Snapshots and updates are numbered from 1. The numbers are not sent: a subscriber acknowledges each message in order.
+/// Snapshots and updates have sequence numbers starting at 1. The numbers are not sent, because a
+/// subscriber acknowledges every message in order.
 #[derive(Debug, Default)]
 pub struct Publisher {
     items: Option<Items>,
     sequence: u64,
-    /// The encoded `items`, until they change.
+    /// Cached encoding of `items`, cleared when they change.
     snapshot: Option<Line>,
     subscribers: BTreeMap<u64, Progress>,
 }
 
 #[derive(Debug)]
 struct Progress {
-    /// The number that the next acknowledgement refers to.
+    /// Sequence number that the subscriber's next acknowledgement refers to.
     next: u64,
     applied: u64,
 }
 
-/// [`Response::Snapshot`] without a copy of the items.
+/// Borrowing equivalent of [`Response::Snapshot`], which avoids cloning the items to serialize
+/// them.
 #[derive(Serialize)]
 struct Snapshot<'a> {
     snapshot: &'a Items,
 }
 
 impl Publisher {
-    /// Returns the current state. There is none before the first [`Self::reset`].
+    /// Returns the current state, or `None` before the first [`Self::reset`].
     pub fn items(&self) -> Option<&Items> {
         self.items.as_ref()
     }
 
-    /// Returns the number of the last snapshot or update.
+    /// Returns the sequence number of the last snapshot or update.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Adds a subscriber, and returns its snapshot if there is a state.
+    /// Adds a subscriber and returns its initial snapshot, or `None` if the feed has no state yet.
     pub fn subscribe(&mut self, id: u64) -> Option<Line> {
         let next = self.sequence.max(1);
         self.subscribers.insert(id, Progress { next, applied: 0 });
@@ -71,7 +73,8 @@ impl Publisher {
         line
     }
 
-    /// Changes the state, and returns the update to send to all subscribers. Does nothing if there is no state.
+    /// Changes the state, and returns the update to send to all subscribers. Does nothing if there
+    /// is no state.
     pub fn update(&mut self, update: Update) -> Option<Line> {
         self.items.as_mut()?.apply(&update);
         self.snapshot.take_if(|_| !update.is_empty());
@@ -79,7 +82,8 @@ impl Publisher {
         Some(encode(&Response::Update(update)))
     }
 
-    /// Records an acknowledgement. One for a message that was never sent is ignored.
+    /// Records a subscriber's acknowledgement. Acknowledgements of messages that were never sent
+    /// are ignored.
     pub fn ack(&mut self, id: u64) {
         let progress = self.subscribers.get_mut(&id);
         if let Some(progress) = progress.filter(|it| it.next <= self.sequence) {
@@ -88,7 +92,7 @@ impl Publisher {
         }
     }
 
-    /// Returns the number of the last message that a subscriber has acknowledged, or 0.
+    /// Returns the sequence number of the last message that a subscriber has acknowledged, or 0.
     pub fn applied(&self, id: u64) -> u64 {
         self.subscribers.get(&id).map_or(0, |it| it.applied)
     }

@@ -1,4 +1,4 @@
-//! What a member observes in its pod. A migration decides by these reports.
+//! Traffic reports from members, which the operator uses to decide the next migration step.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1alpha1::{ExposureReason, FlowDirection};
 
-/// The observations of a pod with a rule between members. Each report replaces the previous one.
+/// Traffic report from a pod that has a member-to-member rule. Each report replaces the previous
+/// report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
@@ -14,17 +15,18 @@ pub struct Report {
     pub pod: String,
     /// How long the member has observed flows.
     pub observed_seconds: u32,
-    /// The time since the kernel last had no room for a flow.
+    /// Seconds since the kernel last failed to record a flow because its flow set was full.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
-    /// The number of further flows.
+    /// The number of flows that did not fit in `flows`.
     pub omitted_flows: u32,
-    /// The rounds of probes since the pod's step changed. There is one each second during a migration.
+    /// The number of probe rounds since the pod's migration step changed. One round runs per second
+    /// during a migration.
     pub probe_rounds: u32,
     /// The problems with other members, each with the member's address.
     pub problems: Vec<(IpAddr, Problem)>,
-    /// Whether the kernel refuses connections from outsiders.
+    /// Whether the pod's firewall rejects connections from outsiders.
     pub denies_outsiders: bool,
 }
 
@@ -32,7 +34,8 @@ impl Report {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_ITEMS: usize = 64;
 
-    /// Returns whether two reports list the same flows, whatever their times, and agree on whether there are more.
+    /// Returns whether two reports list the same flows, ignoring flow ages, and agree on whether
+    /// flows are missing.
     pub fn has_same_flows(&self, other: &Self) -> bool {
         let gaps = |it: &Self| (it.omitted_flows > 0, it.seconds_since_overflow.is_some());
         let [ours, theirs] = [self, other].map(|it| it.flows.iter().map(|(flow, _)| flow));
@@ -40,34 +43,37 @@ impl Report {
     }
 }
 
-/// The unencrypted connections with one address, to one port. The flows that matter most sort first.
+/// Unencrypted connections, aggregated by peer address and server port. The most important flows
+/// sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
-    /// Why the flow is not encrypted.
+    /// The reason why the flow is not encrypted.
     pub reason: ExposureReason,
-    /// Which end opened the connections.
+    /// The direction in which the connections were opened.
     pub direction: FlowDirection,
     /// The address of the other end.
     pub peer: IpAddr,
-    /// The number of the IP protocol.
+    /// The IP protocol number.
     pub protocol: u8,
     /// The server's port, or 0.
     pub port: u16,
 }
 
-/// A reason why two members should not take the next step.
+/// A problem between two members that blocks the next migration step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Problem {
-    /// The peer has not answered this many encrypted probes in a row. With 0, the first probe is on its way.
+    /// The peer has not responded to this many consecutive encrypted probes. 0 means that the first
+    /// probe is in flight.
     Unanswered(u32),
-    /// The two have just exchanged unencrypted packets, although both should encrypt.
+    /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// The node still translates an open connection to a Service that may lead to the peer.
+    /// An open connection to a Service that the peer may back is still NATed by the node rather
+    /// than by the member.
     NotAdopted {
         /// The client's port.
         port: u16,
-        /// The address that it connected to.
+        /// The Service address that the client connected to.
         service: SocketAddr,
     },
 }

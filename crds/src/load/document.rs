@@ -1,4 +1,4 @@
-//! YAML documents as JSON values that know the line of each field.
+//! Parsing of YAML documents into JSON values, with the source line of each field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,30 +12,31 @@ use serde_saphyr::{Error, Location, Spanned, UserMessageFormatter};
 use super::error::{LoadError, LoadErrors, Problem};
 use crate::generate::exact_integer;
 
-/// Documents that are read of one file.
+/// Maximum number of YAML documents per file.
 const MOST_DOCUMENTS: usize = 10_000;
-/// Values, lists and objects that are read of one file: those of as many objects with 40 fields each.
+/// Maximum number of YAML nodes per file: enough for `MAX_DOCUMENTS` objects with 40 fields each.
 const MOST_NODES: usize = 1_000_000;
 
 /// One document of a file, or one item of a document that is a list.
 pub(super) struct Document {
-    /// The document's number in the file, from 1.
+    /// 1-based index of the document in the file.
     pub(super) number: usize,
-    /// Path of the item, such as `items[0]`; empty when the document is no list.
+    /// Path of the item, such as `items[0]`; empty if the document is not a `List`.
     item: String,
-    /// Its content.
+    /// The parsed content.
     pub(super) value: Value,
-    /// Line of each field of the whole document, by the field's path; the document itself has the empty path.
+    /// Source line of every field in the document, indexed by field path. The empty path is the
+    /// document root.
     lines: Rc<BTreeMap<String, u64>>,
 }
 
-/// Reads all documents that are not empty, and of a list its items.
+/// Parses all non-empty documents, expanding each `List` into its items.
 ///
 /// # Errors
-/// When the text is no YAML.
+/// If the text is not valid YAML or exceeds the size limits.
 pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
     let source: Vec<&str> = text.lines().collect();
-    // Counted first, since to parse that many takes a while.
+    // Count the documents before parsing, because parsing an oversized file is slow.
     if let Some(line) = beginnings(&source).nth(MOST_DOCUMENTS) {
         let problem = Problem::TooLong {
             most: MOST_DOCUMENTS,
@@ -48,7 +49,7 @@ pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> 
         budget: serde_saphyr::budget! {
             max_documents: MOST_DOCUMENTS,
             max_nodes: MOST_NODES,
-            // The parser tells of the beginning and the end of each.
+            // The parser emits both a start and an end event for a list or map.
             max_events: 4 * MOST_NODES,
         },
     };
@@ -77,14 +78,15 @@ pub(super) fn read(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> 
         .collect())
 }
 
-/// Whether a document begins with this line. The first one of a file may do without.
+/// Returns whether `line` is a YAML document start marker (`---`). The first document of a file
+/// needs no marker.
 #[must_use]
 pub fn begins_document(line: &str) -> bool {
     line.strip_prefix("---")
         .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
 }
 
-/// Where documents begin: indices of lines.
+/// Returns the indices of the lines on which documents start.
 fn beginnings(source: &[&str]) -> impl Iterator<Item = usize> {
     let is_content = |line: &&str| !line.trim().is_empty() && !line.starts_with(['#', '%']);
     let first = source.iter().position(is_content);
@@ -107,7 +109,7 @@ fn problem(error: &Error, source: &str) -> Problem {
         } => (MOST_NODES, "values"),
         other => {
             let mut cause = other.render_with_formatter(&UserMessageFormatter);
-            // Pages on the web have it where YAML needs a space.
+            // YAML copied from web pages often contains non-breaking spaces.
             if source.contains('\u{a0}') {
                 cause.push_str("; this line has a non-breaking space, which must be a plain one");
             }
@@ -118,7 +120,8 @@ fn problem(error: &Error, source: &str) -> Problem {
 }
 
 impl Document {
-    /// The items of a `List`, which is how `kubectl get -o yaml` writes several objects; of anything else, itself.
+    /// Expands a `List`, as printed by `kubectl get -o yaml`, into its items. Any other document is
+    /// returned unchanged.
     fn objects(mut self) -> Vec<Self> {
         let is_list = self.value["apiVersion"] == "v1" && self.value["kind"] == "List";
         let items = self.value.get_mut("items").and_then(Value::as_array_mut);
@@ -137,7 +140,7 @@ impl Document {
             .collect()
     }
 
-    /// An error about a field of this document or item.
+    /// Creates an error located at `field` of this document or list item.
     pub(super) fn error(&self, file: &str, field: &str, problem: Problem) -> LoadError {
         let field = match (self.item.as_str(), field) {
             ("", path) | (path, "") => path.to_owned(),
@@ -158,7 +161,8 @@ impl Document {
         }
     }
 
-    /// Line of a field, or of the nearest thing around it that was written.
+    /// Returns the source line of `field`, or of its nearest ancestor that is present in the
+    /// document.
     fn line(&self, field: &str) -> Option<u64> {
         let mut path = field;
         loop {
@@ -189,7 +193,7 @@ fn into_value(
     let line = node.referenced.line();
     let value = match node.value {
         Node::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
-            // `3600.0` and `3.6e3` are integers, as for kubectl.
+            // Treat `3600.0` and `3.6e3` as integers, as kubectl does.
             Some(number) if has_point(source, node.defined) => {
                 exact_integer(number).map_or(value, Value::from)
             }
@@ -213,7 +217,7 @@ fn into_value(
                     lines.insert(path, key.referenced.line());
                     (key.value, value)
                 })
-                // As the API server, which takes a field without a value for one that is not there.
+                // Treat null fields as absent, as the API server does.
                 .filter(|(_, value)| !value.is_null())
                 .collect::<Map<_, _>>(),
         ),
@@ -222,8 +226,9 @@ fn into_value(
     value
 }
 
-/// Whether the number that is written at `place` has a point or an exponent. Others that come as a float begin with `0`, which
-/// kubectl takes for octal.
+/// Returns whether the number at `location` is written with a decimal point or an exponent.
+///
+/// Other numbers that parse as floats have a leading `0`, which kubectl reads as octal.
 fn has_point(source: &[&str], place: Location) -> bool {
     let at = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
     let line = at(place.line()).and_then(|line| source.get(line));

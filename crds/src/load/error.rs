@@ -1,62 +1,63 @@
-//! What can be wrong with a file, and the words for it.
+//! Errors from loading manifest files.
 
 use std::fmt;
 
 use crate::kind::Kind;
 use crate::{GROUP, VERSION};
 
-/// Everything that is wrong with a file; never empty.
+/// All errors found in a manifest file; never empty.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(LoadError::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct LoadErrors(pub Vec<LoadError>);
 
-/// One thing that is wrong, and where.
+/// A single error in a manifest file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadError {
-    /// File, as named by the caller.
+    /// File name, as given by the caller.
     pub file: String,
-    /// Line in the file, from 1, where it is known.
+    /// 1-based line number, if known.
     pub line: Option<u64>,
-    /// Document in the file, from 1; none when the file as a whole is meant.
+    /// 1-based document number; `None` if the error concerns the whole file.
     pub document: Option<usize>,
-    /// Kind and name of the object, as far as they could be read: `GroupMember web`.
+    /// Kind and name of the object if available, such as `GroupMember web`.
     pub object: Option<String>,
-    /// Field, such as `spec.rules[0].source`, or `items[0].spec` in a list; empty for the document as a whole.
+    /// Field, such as `spec.rules[0].source`, or `items[0].spec` in a list; empty for the document
+    /// as a whole.
     pub field: String,
-    /// What is wrong.
+    /// The cause of the error.
     pub problem: Problem,
 }
 
-/// What is wrong.
+/// The cause of a manifest loading error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// The text is no YAML.
+    /// The text is not valid YAML.
     #[error("malformed YAML: {0}")]
     Malformed(String),
-    /// More than is read of one file.
+    /// The file exceeds a size limit.
     #[error("has more than {most} {what}; split the file")]
     TooLong {
-        /// How much is read.
+        /// The limit that was exceeded.
         most: usize,
-        /// Of what.
+        /// The unit of the limit: "documents" or "values".
         what: &'static str,
     },
-    /// There is no document.
+    /// The file contains no document.
     #[error("contains no document; must contain at least one {}", kinds())]
     Empty,
     /// The document is a list or a bare value.
     #[error("must be an object with `apiVersion`, `kind`, `metadata` and `spec`")]
     NotAnObject,
-    /// The API version is not ours.
+    /// The `apiVersion` is not supported.
     #[error("'{found}' is not supported; must be '{GROUP}/{VERSION}'")]
     UnknownVersion {
-        /// What is written.
+        /// The document's `apiVersion`.
         found: String,
     },
-    /// The kind is none of ours.
+    /// The `kind` is not a getvpn resource.
     #[error("'{found}' is not supported; must be one of {}", kinds())]
     UnknownKind {
-        /// What is written.
+        /// The document's `kind`.
         found: String,
     },
     /// An earlier document has the same kind and name.
@@ -65,7 +66,7 @@ pub enum Problem {
         /// Number of the earlier document.
         first: usize,
     },
-    /// The schema or a rule forbids it.
+    /// The object violates the schema or a CEL rule.
     #[error("{0}")]
     Invalid(String),
 }
@@ -75,7 +76,7 @@ fn kinds() -> String {
 }
 
 impl LoadError {
-    /// An error about a file as a whole.
+    /// Creates an error that concerns the whole file.
     pub(super) fn of_file(file: &str, line: Option<u64>, problem: Problem) -> Self {
         Self {
             file: file.to_owned(),

@@ -1,7 +1,8 @@
-//! Reads the YAML that users write: any number of documents, each one of our kinds or a `List` of them.
+//! Loading of multi-document YAML manifests. Each document is a getvpn resource or a `List` of such
+//! resources.
 //!
-//! Every mistake is reported, each with file, line, document, kind and field. What passes here passes in a cluster, for it
-//! is judged by [`crate::check`].
+//! All errors are reported, each with its file, line, document, kind and field. Objects are
+//! validated by [`crate::check`], so a manifest that loads here is also valid in a cluster.
 
 mod document;
 mod error;
@@ -22,35 +23,35 @@ use document::Document;
 pub use document::begins_document;
 pub use error::{LoadError, LoadErrors, Problem};
 
-/// The objects of one file, defaults filled in, in the order they were written.
+/// The objects of one manifest file, in file order and with defaults applied.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Manifests {
-    /// The groups.
+    /// The GetVpnGroup objects.
     pub groups: Vec<GetVpnGroup>,
-    /// The security associations.
+    /// The SecurityAssociation objects.
     pub security_associations: Vec<SecurityAssociation>,
-    /// The members.
+    /// The GroupMember objects.
     pub members: Vec<GroupMember>,
 }
 
 impl Manifests {
-    /// How many objects there are.
+    /// Returns the total number of objects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.groups.len() + self.security_associations.len() + self.members.len()
     }
 
-    /// Whether there is no object at all.
+    /// Returns whether there are no objects.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Reads all documents of a file. `file` is only used in messages.
+/// Parses and validates all YAML documents in `text`. `file` is used only in error messages.
 ///
 /// # Errors
-/// All mistakes in the file; malformed YAML hides the mistakes behind it.
+/// All validation errors in the file, or only the syntax error if the YAML is malformed.
 pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
     let documents = document::read(file, text)?;
     let mut manifests = Manifests::default();
@@ -83,7 +84,7 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
     }
 }
 
-/// Takes one document in; gives its kind and its name with its namespace.
+/// Validates a document and adds it to `manifests`. Returns its kind and `namespace/name`.
 fn accept(
     document: &Document,
     manifests: &mut Manifests,
@@ -119,7 +120,7 @@ fn accept(
     Ok((kind, name.map_err(typed)?))
 }
 
-/// Adds the object to its list; gives its name with its namespace.
+/// Deserializes `object`, appends it to `list` and returns its `namespace/name`.
 fn push<T: DeserializeOwned + ResourceExt>(
     list: &mut Vec<T>,
     object: Value,

@@ -1,4 +1,4 @@
-//! What makes sense in a configuration, field by field, with what to write instead.
+//! Validation of a member configuration.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,23 +8,23 @@ use super::{
     NatTraversal, NetworkConfig,
 };
 
-/// The highest number a group may have.
+/// Largest valid group ID.
 const HIGHEST_GROUP: u32 = 2_147_483_647;
 
-/// Numbers of queues that a packet path can have.
+/// Supported numbers of data path queues.
 const QUEUES: [u8; 5] = [1, 2, 4, 8, 16];
 
-/// A complaint about one field.
+/// A validation error in one configuration field.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Complaint {
     /// Path of the field, such as `groups[0].keyServers`.
     pub field: String,
-    /// What is wrong and what to write instead.
+    /// Description of the error and its remedy.
     pub problem: String,
 }
 
 impl Complaint {
-    /// About this field.
+    /// Creates a validation error for `field`.
     pub fn new(field: impl fmt::Display, problem: impl fmt::Display) -> Self {
         Self {
             field: field.to_string(),
@@ -34,10 +34,10 @@ impl Complaint {
 }
 
 impl MemberConfig {
-    /// Checks what the types cannot say.
+    /// Validates the constraints that the types cannot express.
     ///
     /// # Errors
-    /// The first field that makes no sense.
+    /// The first invalid field.
     pub fn check(&self) -> Result<(), Complaint> {
         check_name("name", &self.name, 63)?;
         check_interface("tunDevice", &self.tun_device)?;
@@ -145,7 +145,7 @@ impl GroupConfig {
         Ok(())
     }
 
-    /// Nothing is passed over in silence: what is written must take effect.
+    /// Rejects settings that GDOI does not support, rather than silently ignoring them.
     fn check_for_gdoi(&self, field: &str) -> Result<(), Complaint> {
         let refuse = |name: &str, problem: &str| {
             Err(Complaint::new(
@@ -276,10 +276,10 @@ fn check_flows(field: &str, flows: &[FlowEntry]) -> Result<(), Complaint> {
     })
 }
 
-/// Whether a member can have this name.
+/// Validates a member name.
 ///
 /// # Errors
-/// What to write instead.
+/// If the name is empty, too long or contains invalid characters.
 pub fn check_name(field: &str, name: &str, longest: usize) -> Result<(), Complaint> {
     let plain = name
         .bytes()
@@ -294,10 +294,10 @@ pub fn check_name(field: &str, name: &str, longest: usize) -> Result<(), Complai
     }
 }
 
-/// Whether a network interface that is to be protected can have this name.
+/// Validates the name of a protected network interface.
 ///
 /// # Errors
-/// What to write instead.
+/// If the name is malformed or is `lo`.
 pub fn check_interface(field: &str, name: &str) -> Result<(), Complaint> {
     let plain = name
         .bytes()

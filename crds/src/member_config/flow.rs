@@ -1,4 +1,5 @@
-//! One flow as people write it: protocol, networks, ports. What is left out means any.
+//! Flow selectors in the configuration: protocol, networks and ports. Omitted fields match
+//! anything.
 
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
@@ -7,11 +8,11 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A flow that goes unencrypted, from the point of view of the member that sends it.
+/// A flow that is allowed in plaintext, specified in the member's outbound direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FlowEntry {
-    /// A name for logs and people.
+    /// Descriptive name, shown in logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP, or a number 1–255.
@@ -31,7 +32,7 @@ pub struct FlowEntry {
     pub destination_ports: Vec<Ports>,
 }
 
-/// The number of an IP protocol.
+/// An IP protocol number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Text")]
 pub struct Protocol(pub u8);
@@ -54,7 +55,7 @@ impl PartialOrd for Ports {
     }
 }
 
-/// A scalar that people write with or without quotes.
+/// A YAML scalar that may be a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Text {
@@ -87,7 +88,7 @@ impl Protocol {
         ("SCTP", 132),
     ];
 
-    /// The number of a protocol that is written by its name, in any case, or by its number.
+    /// Parses a case-insensitive protocol name or a protocol number.
     pub fn number(text: &str) -> Option<u8> {
         let mut names = Self::NAMES.into_iter();
         let named =
@@ -146,10 +147,10 @@ impl Serialize for Ports {
 }
 
 impl FlowEntry {
-    /// What is wrong with the combination of fields.
+    /// Validates that the fields are consistent with each other.
     ///
     /// # Errors
-    /// A sentence.
+    /// If the address families differ, or ports are set for a protocol without ports.
     pub fn check(&self) -> Result<(), String> {
         if let (Some(source), Some(destination)) = (self.source, self.destination)
             && source.network().is_ipv4() != destination.network().is_ipv4()

@@ -1,8 +1,9 @@
-//! What the cluster's NetworkPolicies let through inside of encrypted packets: the field `networkPolicies` of a member's
-//! configuration.
+//! The `networkPolicies` field of a member's configuration: NetworkPolicy rules for the inner
+//! packets of encrypted traffic.
 //!
-//! The network sees that members exchange ESP, and not what is in it. So a member enforces the policies that select its pod,
-//! before it encrypts and after it decrypts. The operator has found out which other ends they mean.
+//! The cluster network sees only ESP between members. Each member therefore enforces the policies
+//! that select its pod, before encryption and after decryption. The operator resolves the policies'
+//! peers to addresses.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -10,40 +11,40 @@ use serde::{Deserialize, Serialize};
 use super::Ports;
 use crate::services::ServiceProtocol;
 
-/// Connections that may be opened. Packets of connections that are open pass.
+/// Allow rules for new connections. Packets of established connections always pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NetworkPolicies {
-    /// Those to this member; absent when no policy limits them.
+    /// Rules for inbound connections; absent if no policy restricts ingress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<Vec<Allowed>>,
-    /// Those from this member; absent when no policy limits them.
+    /// Rules for outbound connections; absent if no policy restricts egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Vec<Allowed>>,
 }
 
-/// Other ends, and what may be opened between them and this member.
+/// A rule that allows connections between this member and a set of peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Allowed {
-    /// Networks of the other ends, which do not overlap; empty for any.
+    /// Non-overlapping peer networks; empty matches any peer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<IpNet>,
-    /// Parts of `networks` that are not meant.
+    /// Subnets excluded from `networks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<IpNet>,
-    /// Ports that may be connected to; empty for every port and protocol.
+    /// Allowed destination ports; empty allows every port and protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<AllowedPorts>,
 }
 
-/// Ports of one protocol.
+/// Allowed ports for one transport protocol.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AllowedPorts {
-    /// The protocol.
+    /// The transport protocol.
     pub protocol: ServiceProtocol,
-    /// One of them or a range; absent for all.
+    /// A single port or a port range; absent allows all ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<Ports>,
 }

@@ -1,6 +1,7 @@
-//! What a member shows of each group, as its control socket sends it: times relative to the moment of asking, never a key.
+//! Per-group status as served on the member's control socket. Times are relative to the request,
+//! and keys are never included.
 //!
-//! Counts of packets and their senders are the packet path's: the process fills them in.
+//! The process fills in the packet counters and offenders from the packet path.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,26 +17,27 @@ pub struct GroupReport {
     /// Numeric ID of the group.
     #[serde(rename = "groupID")]
     pub group_id: u32,
-    /// What the key servers speak.
+    /// The key management protocol of the key servers.
     #[serde(default)]
     pub protocol: KeyProtocol,
-    /// Whether a key server has admitted us, and none has put us out since.
+    /// Whether the member is registered and has not been excluded since.
     pub registered: bool,
     /// Key server of the last registration.
     pub key_server: Option<SocketAddr>,
     /// IKE identity of that key server.
     pub key_server_identity: Option<String>,
-    /// What we offer for registrations, the preferred one first, as in `AES256GCM-SHA384-X25519MLKEM768`.
+    /// The proposals offered for registration in order of preference, such as
+    /// `AES256GCM-SHA384-X25519MLKEM768`.
     #[serde(default)]
     pub proposals: Vec<String>,
-    /// What protected the last registration, if that was by G-IKEv2.
+    /// The proposal negotiated in the last registration.
     #[serde(default)]
     pub proposal: Option<String>,
     /// Seconds since the last registration.
     pub registered_seconds: Option<f64>,
-    /// Seconds until the next registration that is foreseen.
+    /// Seconds until the next scheduled registration.
     pub next_registration_seconds: Option<f64>,
-    /// Whether we encrypt what we send.
+    /// Whether the member encrypts outbound traffic.
     pub sends_encrypted: bool,
     /// The Sender-ID that the key server assigned.
     #[serde(rename = "senderID")]
@@ -44,7 +46,7 @@ pub struct GroupReport {
     pub pseudotime_milliseconds: Option<u64>,
     /// Revision of the policy in effect.
     pub policy_revision: Option<u64>,
-    /// Seconds until the newest Rekey SA ends.
+    /// Seconds until the newest Rekey SA expires.
     pub rekey_sa_remaining_seconds: Option<f64>,
     /// Message ID of the last accepted rekey.
     #[serde(rename = "lastRekeyMessageID")]
@@ -55,25 +57,26 @@ pub struct GroupReport {
     pub registrations: u64,
     /// Number of failed registration attempts.
     pub failed_attempts: u64,
-    /// The last failure since the last success.
+    /// The most recent registration error. Cleared by a successful registration.
     pub last_error: Option<String>,
-    /// What kind of failure that was, as one CamelCase word.
+    /// The category of `last_error`, as one CamelCase word.
     #[serde(default)]
     pub last_failure: Option<String>,
-    /// Why the member is not registered or has no keys, as one CamelCase word; absent when all is well.
+    /// The reason that the member is unregistered or has no keys, as one CamelCase word. Absent if
+    /// the member is healthy.
     #[serde(default)]
     pub reason: Option<String>,
     /// Number of accepted rekeys.
     pub rekeys_accepted: u64,
-    /// Copies of accepted rekeys.
+    /// Number of received duplicates of accepted rekeys.
     pub rekeys_repeated: u64,
-    /// Rekeys refused, by cause.
+    /// Number of rejected rekeys, by cause.
     pub rekeys_refused: BTreeMap<String, u64>,
     /// The traffic keys (TEKs), in order of use.
     pub traffic_keys: Vec<TrafficKeyReport>,
-    /// The group's access list, first match first.
+    /// The group's access list in evaluation order.
     pub rules: Vec<String>,
-    /// Whose packets were dropped last, the latest first.
+    /// Sources of recently dropped packets, most recent first.
     #[serde(default)]
     pub last_offenders: Vec<OffenderReport>,
 }
@@ -86,45 +89,45 @@ pub struct TrafficKeyReport {
     pub spi: String,
     /// Number of the security association.
     pub association: u16,
-    /// 4 or 6.
+    /// IP version: 4 or 6.
     pub ip_version: u8,
     /// Name of the encryption algorithm.
     pub algorithm: String,
-    /// Largest accepted difference of pseudotimes; absent when packets carry none.
+    /// Maximum accepted pseudotime difference. Absent if packets carry no timestamp.
     #[serde(default)]
     pub time_window_milliseconds: Option<u64>,
     /// Current phase of the key.
     pub phase: KeyPhase,
-    /// Seconds until senders use it.
+    /// Seconds until senders start using the key.
     pub activates_in_seconds: f64,
-    /// Seconds until senders stop using it.
+    /// Seconds until senders stop using the key.
     pub stops_in_seconds: f64,
-    /// Seconds until nobody accepts it.
+    /// Seconds until receivers stop accepting the key.
     pub remaining_seconds: f64,
     /// Packets sent with this key.
     pub sent_packets: u64,
-    /// Inner octets we sent with it.
+    /// Inner bytes sent with the key.
     pub sent_octets: u64,
     /// Packets received with this key.
     pub received_packets: u64,
-    /// Inner octets we received with it.
+    /// Inner bytes received with the key.
     pub received_octets: u64,
 }
 
-/// Where a TEK is in its life.
+/// The lifecycle phase of a TEK.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyPhase {
-    /// Accepted, not yet used for sending.
+    /// The key is used for receiving but not yet for sending.
     #[default]
     Staged,
     /// Accepted and used for sending.
     Active,
-    /// Accepted, not used for sending any more.
+    /// The key is still used for receiving but no longer for sending.
     Retiring,
 }
 
-/// A source of packets that were dropped because they were repeated, outside the time window, or unencrypted.
+/// A source of packets that were dropped as replayed, outside the time window, or unencrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OffenderReport {
@@ -133,12 +136,12 @@ pub struct OffenderReport {
     /// The pod or node that has this address. Members omit it, and `kubectl getvpn` fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_name: Option<String>,
-    /// The Sender-ID of the last of them; unencrypted packets have none.
+    /// The Sender-ID of the last dropped packet. Absent for unencrypted packets.
     #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
-    /// What was wrong: `too_old`, `too_new`, `replayed` or `clear`.
+    /// The drop reason: `too_old`, `too_new`, `replayed` or `clear`.
     pub reason: String,
-    /// How many there were.
+    /// Number of dropped packets.
     pub packets: u64,
     /// Seconds since the last dropped packet.
     pub last_seen_seconds: u64,

@@ -1,16 +1,16 @@
-//! What a group says about members that speak GDOI (RFC 6407), as routers do.
+//! Group policy for members that use GDOI (RFC 6407), such as routers.
 
 use serde::{Deserialize, Serialize};
 
 use super::GroupPolicy;
 
-/// How rekeys are made for members that speak GDOI. Whether a group admits them at all is whether it has this.
+/// Rekey settings for GDOI members. A group admits GDOI members only if these settings are present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct GdoiPolicy {
-    /// Hash of the signatures.
+    /// Hash algorithm of rekey signatures.
     pub signature_hash: GdoiSignatureHash,
-    /// What is signed.
+    /// Encoding of the hash in rekey signatures.
     pub signature_encoding: GdoiSignatureEncoding,
     /// Whether members acknowledge rekeys (RFC 8263).
     pub acknowledgements: bool,
@@ -26,7 +26,7 @@ impl Default for GdoiPolicy {
     }
 }
 
-/// Hash of the signatures of rekeys.
+/// Hash algorithm of GDOI rekey signatures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum GdoiSignatureHash {
@@ -34,30 +34,33 @@ pub enum GdoiSignatureHash {
     #[default]
     #[serde(rename = "SHA256")]
     Sha256,
-    /// SHA-1, for routers that have nothing else.
+    /// SHA-1, for routers that support no other hash.
     #[serde(rename = "SHA1")]
     Sha1,
 }
 
-/// What the signatures of rekeys sign.
+/// Encoding of the hash in GDOI rekey signatures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum GdoiSignatureEncoding {
-    /// The hash with its algorithm, as usual (RFC 8017 §9.2).
+    /// The standard DigestInfo structure, with the hash and its algorithm identifier
+    /// (RFC 8017 §9.2).
     #[default]
     DigestInfo,
-    /// The hash alone, for routers that expect that.
+    /// The hash without DigestInfo, for routers that require this encoding.
     BareHash,
 }
 
 impl GroupPolicy {
-    /// Whether senders need Sender-IDs: some association has a cipher whose IVs are counted.
+    /// Returns whether senders need Sender-IDs, which is the case unless the group uses only CBC
+    /// ciphers with their random IVs.
     pub fn needs_sender_ids(&self) -> bool {
         let mut associations = self.security_associations.iter();
         associations.len() == 0 || associations.any(|it| !it.encryption.is_cbc())
     }
 
-    /// What the security of the group loses by admitting GDOI, one sentence each; nothing when it does not.
+    /// Lists the security properties that the group loses by admitting GDOI members, one sentence
+    /// each. Empty if GDOI is disabled.
     pub fn gdoi_losses(&self) -> Vec<&'static str> {
         let Some(gdoi) = &self.registration.gdoi else {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! What a group says about registrations: the exchange they run in, and when key servers take them.
+//! Registration policy of a group: IKE proposals and admission limits.
 
 use std::fmt;
 
@@ -7,33 +7,38 @@ use serde::{Deserialize, Serialize};
 use super::gdoi::GdoiPolicy;
 use super::validate::Findings;
 
-/// Most proposals of a group.
+/// Maximum number of IKE proposals per group.
 const MOST_PROPOSALS: usize = 8;
 
-/// What protects registrations, how many of them a key server takes at once, and whether it takes any without a quorum.
+/// IKE proposals, concurrency limits and no-quorum behaviour for registrations.
 ///
-/// A key server has one door for all its groups: until a member is authenticated nobody knows which group it asks for.
-/// The strictest of the groups it serves decides there. What it does without a quorum is up to each group.
+/// A key server does not know which group a member requests until the member has authenticated.
+/// Before that point, the strictest settings of all its groups apply. `without_quorum` applies per
+/// group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RegistrationPolicy {
-    /// What a key server does about registrations while it reaches no quorum.
+    /// Handling of registrations while the key server has no quorum.
     pub without_quorum: WithoutQuorum,
-    /// What may protect the IKE SA of a registration, the preferred one first: 1 to 8.
+    /// 1 to 8 proposals for the IKE SA of a registration, in order of preference.
     ///
-    /// Empty in a group that admits GDOI only.
+    /// Empty in a GDOI-only group.
     pub proposals: Vec<IkeProposal>,
-    /// Most registrations under way at one key server; 0 for no limit but the key server's capacity.
+    /// Maximum number of concurrent registrations per key server; 0 means that only the server's
+    /// capacity limits them.
     pub request_limit: u32,
-    /// Share of its capacity for IKE SAs at which a key server turns newcomers away, in percent: 1 to 100.
+    /// Percentage of a key server's IKE SA capacity at which it rejects new registrations: 1
+    /// to 100.
     pub resource_threshold_percent: u8,
-    /// How members are served that speak GDOI; absent when none are admitted.
+    /// Settings for GDOI members; absent if the group does not admit them.
     #[serde(with = "text_only", skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiPolicy>,
 }
 
-/// A field that only text has. In the log and in snapshots of key servers, where fields have no names, it takes no octet, so that
-/// key servers of earlier releases can read the others.
+/// Serde adapter for a field that exists only in human-readable formats.
+///
+/// In the positional binary encoding of the Raft log and snapshots, the field takes zero bytes, so
+/// older key servers can still decode the remaining fields.
 mod text_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -80,7 +85,7 @@ impl Default for RegistrationPolicy {
 }
 
 impl RegistrationPolicy {
-    /// Whether members that speak GDOI are admitted, and no others.
+    /// Returns whether the group admits only GDOI members.
     pub fn is_gdoi_only(&self) -> bool {
         self.gdoi.is_some() && self.proposals.is_empty()
     }
@@ -104,18 +109,19 @@ impl RegistrationPolicy {
     }
 }
 
-/// What a key server does about registrations while it reaches no quorum of the others. It makes no key in either case.
+/// Handling of registrations while a key server has no quorum. No new keys are generated in either
+/// mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum WithoutQuorum {
-    /// It admits members with the traffic keys that are committed, until the current one ends.
+    /// Members are registered with the committed traffic keys until the current key expires.
     #[default]
     Register,
-    /// It refuses them.
+    /// Registrations are rejected.
     Refuse,
 }
 
-/// One combination of algorithms. Its text names all of them, as in `AES256GCM-SHA384-X25519MLKEM768`.
+/// A combination of IKE algorithms, displayed as `AES256GCM-SHA384-X25519MLKEM768` for example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IkeProposal {
@@ -130,7 +136,7 @@ pub struct IkeProposal {
 /// Cipher of an IKE SA.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IkeEncryption {
-    /// AES-256-GCM with a 16-octet tag.
+    /// AES-256-GCM with a 16-byte tag.
     #[default]
     Aes256Gcm,
 }
@@ -150,7 +156,7 @@ pub enum IkePrf {
 /// Key exchange of an IKE SA.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IkeKeyExchange {
-    /// X25519, and ML-KEM-768 on top (RFC 9370).
+    /// Hybrid of X25519 and ML-KEM-768 (RFC 9370).
     #[default]
     X25519MlKem768,
     /// X25519.

@@ -1,4 +1,4 @@
-//! The rules a policy must keep before it may be committed, and the words that say what is wrong.
+//! Validation of a group policy before it is committed.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -12,31 +12,31 @@ mod gdoi;
 #[cfg(test)]
 mod tests;
 
-/// One broken rule of a policy.
+/// A validation error in a group policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}: {rule}; {remedy}")]
 pub struct PolicyError {
-    /// Path of the field, as in the JSON.
+    /// JSON path of the invalid field.
     pub field: String,
-    /// Its value, shortened when long.
+    /// The field's value, truncated to 80 characters.
     pub value: String,
-    /// The rule it breaks.
+    /// The constraint that the value violates.
     pub rule: String,
-    /// What to do about it.
+    /// The suggested fix.
     pub remedy: String,
 }
 
-/// A policy that kept every rule; nothing has to check it again.
+/// A group policy that has passed validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidatedPolicy(GroupPolicy);
 
 impl ValidatedPolicy {
-    /// The policy.
+    /// Returns a reference to the policy.
     pub const fn get(&self) -> &GroupPolicy {
         &self.0
     }
 
-    /// The policy, owned.
+    /// Consumes the wrapper and returns the policy.
     pub fn into_inner(self) -> GroupPolicy {
         self.0
     }
@@ -51,7 +51,7 @@ impl TryFrom<GroupPolicy> for ValidatedPolicy {
     }
 }
 
-/// Collects broken rules.
+/// Accumulator for policy validation errors.
 #[derive(Default)]
 pub(super) struct Findings(Vec<PolicyError>);
 
@@ -92,10 +92,10 @@ impl Findings {
 }
 
 impl GroupPolicy {
-    /// Checks every rule of a policy.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// All broken rules, each naming field, value, rule and remedy.
+    /// All violations, each with its field, value, constraint and remedy.
     pub fn validate(&self) -> Result<(), Vec<PolicyError>> {
         let mut findings = Findings::default();
         self.validate_group(&mut findings);
@@ -110,7 +110,8 @@ impl GroupPolicy {
         }
     }
 
-    /// Longest lifetime of a traffic encryption key, in milliseconds; 0 without security associations.
+    /// Returns the longest TEK lifetime in milliseconds, or 0 if there are no security
+    /// associations.
     pub fn longest_lifetime_ms(&self) -> u64 {
         self.security_associations
             .iter()
@@ -249,7 +250,7 @@ impl GroupPolicy {
     }
 }
 
-/// Whether `text` is a DNS-1035 label of at most `longest` characters.
+/// Returns whether `text` is a DNS-1035 label of at most `max_len` characters.
 pub(super) fn is_label(text: &str, longest: usize) -> bool {
     text.len() <= longest
         && text.starts_with(|c: char| c.is_ascii_lowercase())

@@ -1,20 +1,22 @@
-//! Schemas of what every status has: conditions, the observed generation and points in time.
+//! Schemas of the common status fields: conditions, the observed generation and timestamps.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-/// What `observedGeneration` is before any controller has looked at the object. Tools that judge
-/// health (kstatus, Flux, `helm --wait`) then see that the object is not finished.
+/// Value of `observedGeneration` before the first reconciliation. It makes health checks (kstatus,
+/// Flux, `helm --wait`) treat the object as still in progress.
 pub const NEVER_OBSERVED: i64 = -1;
 
-/// Most characters of a condition's message: the API server refuses a status with a longer one.
+/// Maximum length of a condition message in characters. The API server rejects a status that
+/// exceeds it.
 pub const LONGEST_MESSAGE: usize = 32_768;
 
-/// Gives [`NEVER_OBSERVED`] as a field's default.
+/// Returns [`NEVER_OBSERVED`], for use as a serde default.
 pub(crate) fn never_observed() -> i64 {
     NEVER_OBSERVED
 }
 
-/// Schema of `conditions`: the standard `meta/v1` Condition, keyed by type, with its usual bounds.
+/// Returns the schema of `conditions`: standard `meta/v1` Conditions, keyed by type, with the usual
+/// bounds.
 pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -63,7 +65,7 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Schema of `observedGeneration`.
+/// Returns the schema of `observedGeneration`.
 pub(crate) fn observed_generation(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "integer",
@@ -73,10 +75,10 @@ pub(crate) fn observed_generation(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Schema of a point in time.
+/// Returns the schema of a timestamp.
 pub(crate) fn date_time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
 
-/// Largest generation a JSON number carries exactly.
+/// Largest generation that a JSON number can represent exactly.
 const MAXIMUM_GENERATION: i64 = (1 << 53) - 1;

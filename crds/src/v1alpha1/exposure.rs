@@ -13,10 +13,10 @@ pub const MAX_EXPOSED_FLOWS: usize = 128;
 /// Whether pods accept connections from addresses that are not members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Outsiders {
-    /// They accept them, unencrypted.
+    /// Pods accept unencrypted connections from non-members.
     #[default]
     Allow,
-    /// They refuse them.
+    /// Pods reject connections from non-members.
     Deny,
 }
 
@@ -24,17 +24,18 @@ pub enum Outsiders {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExposureStatus {
-    /// Since when every workload has been observed.
+    /// Start of the period during which all workloads have been observed.
     #[schemars(schema_with = "date_time")]
     pub since_time: Time,
-    /// When this list was made.
+    /// Time at which the list of flows was last updated.
     #[schemars(schema_with = "date_time")]
     pub update_time: Time,
-    /// When a pod last had no room for a flow in its table. The list may then be incomplete.
+    /// Time at which a pod's flow table last overflowed. If set, the list of flows may be
+    /// incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time")]
     pub overflow_time: Option<Time>,
-    /// The number of flows that were seen and are not listed.
+    /// The number of observed flows that are omitted from the list.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub omitted_flows: i32,
@@ -42,59 +43,61 @@ pub struct ExposureStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub unobserved_pods: i32,
-    /// The flows. Connections from outsiders are the last to be omitted.
+    /// The unencrypted flows. If the list is truncated, connections from outsiders are omitted
+    /// last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_EXPOSED_FLOWS))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub flows: Vec<ExposedFlow>,
 }
 
-/// The unencrypted connections between a workload and one address, to one port.
+/// Unencrypted connections of a workload, aggregated by peer address and server port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExposedFlow {
-    /// The name of the workload, or of a pod that has none.
+    /// The name of the workload, or of the pod if no workload owns it.
     #[schemars(length(max = 253))]
     pub workload: String,
-    /// The address of the other end.
+    /// The peer's IP address.
     #[schemars(length(max = 45))]
     pub peer: String,
-    /// `Inbound`: the peer opened the connections. `Outbound`: the workload did.
+    /// `Inbound`: the peer opened the connections. `Outbound`: the workload opened them.
     pub direction: FlowDirection,
-    /// The number of the IP protocol.
+    /// The IP protocol number.
     #[schemars(range(min = 0, max = 255))]
     pub protocol_number: i32,
     /// The server's port, or 0 for a protocol without ports.
     #[schemars(range(min = 0, max = 65535))]
     pub port: i32,
-    /// `Outsider`: the peer is no member. `Refused`: the same, and `outsiders: Deny` refuses it. `Migrating`: one end has not
-    /// completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a preset, a bypass or a
-    /// `Deny` rule matches.
+    /// The reason why the flow is not encrypted. `Outsider`: the peer is not a member. `Refused`:
+    /// the peer is not a member and `outsiders: Deny` blocks it. `Migrating`: one end has not
+    /// completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a
+    /// preset, a bypass or a `Deny` rule matches.
     pub reason: ExposureReason,
-    /// When the client last sent a packet.
+    /// Time of the client's most recent packet.
     #[schemars(schema_with = "date_time")]
     pub last_seen_time: Time,
 }
 
-/// Which end opened a connection.
+/// The direction in which a connection was opened.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 pub enum FlowDirection {
-    /// The peer.
+    /// The peer opened the connection.
     Inbound,
-    /// The member.
+    /// The member opened the connection.
     Outbound,
 }
 
-/// Why a flow is not encrypted.
+/// The reason why a flow is not encrypted.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 pub enum ExposureReason {
-    /// The peer is no member.
+    /// The peer is not a member.
     Outsider,
-    /// The peer is no member, and is refused.
+    /// The peer is not a member, and its connections are rejected.
     Refused,
     /// One end has not completed its migration.
     Migrating,

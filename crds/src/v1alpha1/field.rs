@@ -1,8 +1,8 @@
-//! Field types shared by the three kinds: references, addresses, port ranges, and the defaults and
-//! schemas they have in common.
+//! Field types, defaults and schemas shared by the custom resources: references, addresses and port
+//! ranges.
 //!
-//! A type here is a string or an object whose form the API server itself checks: its schema carries
-//! the bounds and the CEL rule, so no controller meets a malformed value.
+//! Each type's schema carries its bounds and CEL rule, so the API server rejects malformed values
+//! before they reach a controller.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,17 +12,18 @@ use kube::core::Rule;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// Gives a number as the default of a field: `#[serde(default = "int::<10>")]`.
+/// Returns a constant `i32`, for use as a serde default: `#[serde(default = "int::<10>")]`.
 pub(crate) fn int<const VALUE: i32>() -> i32 {
     VALUE
 }
 
-/// Gives a 64-bit number as the default of a field: `#[serde(default = "long::<10>")]`.
+/// Returns a constant `i64`, for use as a serde default: `#[serde(default = "long::<10>")]`.
 pub(crate) fn long<const VALUE: i64>() -> i64 {
     VALUE
 }
 
-/// Implements `Default` as "what an empty object becomes", so that a default is written once, on its field.
+/// Implements `Default` by deserializing `{}`, so that each default is declared only once, on its
+/// field.
 macro_rules! default_is_empty_object {
     ($($name:ty),+ $(,)?) => {$(
         impl Default for $name {
@@ -35,10 +36,10 @@ macro_rules! default_is_empty_object {
 }
 pub(crate) use default_is_empty_object;
 
-/// The rule that makes `groupRef` and `groupID` immutable (C1, C25).
+/// CEL rule that makes a field, such as `groupRef` or `groupID`, immutable.
 pub(crate) const IMMUTABLE: (&str, &str) = ("self == oldSelf", "is immutable");
 
-/// The rule for lists that keep their order and so cannot be declared a set (C24).
+/// CEL rule that forbids duplicates in an ordered list, which cannot be declared as a set.
 pub(crate) const NO_DUPLICATES: (&str, &str) = (
     "self.all(item, self.exists_one(other, other == item))",
     "must not contain duplicates",
@@ -51,15 +52,15 @@ pub struct GroupRef {
     /// Name of the GetVpnGroup.
     #[schemars(length(min = 1, max = 49))]
     pub name: String,
-    /// Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
-    /// the GroupMember's namespace in `allowedNamespaces`.
+    /// Namespace of the GetVpnGroup. Defaults to this object's namespace. Only a GroupMember may
+    /// set it, and the group must allow the GroupMember's namespace in `allowedNamespaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = LABEL)]
     pub namespace: Option<String>,
 }
 
-/// The rule for an object whose `groupRef` cannot leave its namespace (C64).
+/// Returns a CEL rule that forbids a cross-namespace `groupRef`.
 pub(crate) fn local_group_ref() -> Rule {
     Rule::new("!has(self.groupRef.__namespace__)")
         .message("may not be set: this object must be in the namespace of the group that it names")
@@ -75,13 +76,13 @@ pub struct SecretRef {
     pub name: String,
 }
 
-/// An IP prefix without host bits, such as `10.0.0.0/8` or `fd00::/16` (C15).
+/// An IP prefix without host bits, such as `10.0.0.0/8` or `fd00::/16`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Cidr(pub String);
 
 impl Cidr {
-    /// Returns whether the field was left out.
+    /// Returns whether the CIDR is unset.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -110,7 +111,7 @@ impl JsonSchema for Cidr {
     }
 }
 
-/// One port such as `22`, or an inclusive range such as `16384-32767` (C33).
+/// A single port such as `22`, or an inclusive range such as `16384-32767`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PortRange(pub String);
@@ -139,7 +140,7 @@ impl JsonSchema for PortRange {
     }
 }
 
-/// Position of a key server in its set: the number at the end of its pod's name.
+/// StatefulSet ordinal of a key server: the number at the end of its pod's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Ordinal(pub i32);
@@ -158,7 +159,7 @@ impl JsonSchema for Ordinal {
     }
 }
 
-/// Schema of a map of short strings with at most `MAX` entries.
+/// Returns the schema of a map of short strings with at most `MAX` entries.
 pub(crate) fn string_map<const MAX: u32>(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -167,7 +168,7 @@ pub(crate) fn string_map<const MAX: u32>(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Schema of a map of resource quantities, as in a container's `resources`.
+/// Returns the schema of a map of resource quantities, as in a container's `resources`.
 pub(crate) fn quantity_map(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -180,19 +181,20 @@ pub(crate) fn quantity_map(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// The rule for a Kubernetes quantity such as `500m`, `1Gi` or `2` (C50).
+/// CEL rule that requires a positive Kubernetes quantity, such as `500m`, `1Gi` or `2`.
 pub(crate) const POSITIVE_QUANTITY: (&str, &str) = (
     "isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))",
     "must be a quantity greater than 0, for example '1Gi' or '500m'",
 );
 
-/// The rule for the names of rules and flows (C51).
+/// CEL rule that requires a DNS label, used for the names of traffic rules, flows and namespaces.
 pub(crate) const LABEL: (&str, &str) = (
     "self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')",
     "must contain only lower-case letters, digits and '-', and start and end with a letter or digit",
 );
 
-/// The rule for a field that is set when the field `choice` has this value, and only then.
+/// Returns a CEL rule that requires `field` to be set if and only if the field `choice` equals
+/// `value`.
 pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
     let message =
         format!("`{field}` must be set when `{choice}` is '{value}' and may not be set otherwise");
@@ -201,7 +203,7 @@ pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
         .field_path(format!(".{field}"))
 }
 
-/// The rule for a field that may be set only when the field `choice` has this value.
+/// Returns a CEL rule that allows `field` only if the field `choice` equals `value`.
 pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
     let message = format!("`{field}` may be set only when `{choice}` is '{value}'");
     Rule::new(format!("self.{choice} == '{value}' || !has(self.{field})"))
@@ -209,7 +211,7 @@ pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
         .field_path(format!(".{field}"))
 }
 
-/// The rule for a field of ports: only some protocols have them (C17, C45, C57).
+/// Returns a CEL rule that allows the port field `field` only if `protocol` is TCP or UDP.
 pub(crate) fn only_with_ports(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");
     Rule::new(format!(
@@ -219,21 +221,22 @@ pub(crate) fn only_with_ports(field: &str) -> Rule {
     .field_path(format!(".{field}"))
 }
 
-/// The rule for names of network interfaces, which become text of firewall rules (C55).
+/// CEL rule that restricts the characters in interface names, because the names are interpolated
+/// into firewall rules.
 pub(crate) const INTERFACES: (&str, &str) = (
     "self.all(name, name.matches('^[A-Za-z0-9_.@-]+$'))",
     "names must contain only letters, digits, '_', '.', '@' and '-'",
 );
 
-/// A map from name to text.
+/// A map of string keys to string values.
 pub type StringMap = BTreeMap<String, String>;
 
-/// What a container asks of its node and may use at most.
+/// Resource requests and limits of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Resources {
-    /// Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities written as strings, such as
-    /// `500m` or `128Mi`.
+    /// Requests by resource name: `cpu`, `memory`, `ephemeral-storage`. Values are quantities
+    /// written as strings, such as `500m` or `128Mi`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "quantity_map")]
     pub requests: StringMap,
@@ -244,31 +247,31 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// Whether nothing is asked for.
+    /// Returns whether no requests or limits are set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty() && self.limits.is_empty()
     }
 }
 
-/// How much is logged.
+/// Log verbosity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum LogLevel {
-    /// What went wrong.
+    /// Logs only errors.
     Error,
-    /// And what deserves a look.
+    /// Logs warnings and errors.
     Warn,
-    /// And what changed.
+    /// Logs state changes, warnings and errors.
     #[default]
     Info,
-    /// And why.
+    /// Logs the reasons for state changes, in addition to the `Info` output.
     Debug,
-    /// And every packet.
+    /// Logs every packet, in addition to the `Debug` output.
     Trace,
 }
 
 impl LogLevel {
-    /// The level as our programs take it.
+    /// Returns the level as a log filter directive.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {

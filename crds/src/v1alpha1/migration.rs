@@ -1,4 +1,4 @@
-//! The steps in which the operator encrypts traffic that already flows.
+//! Settings and status of the stepwise migration of live traffic to encryption.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
@@ -8,29 +8,32 @@ use serde::{Deserialize, Serialize};
 use super::condition::date_time;
 use super::field::{default_is_empty_object, int};
 
-/// How the operator takes members from one step to the next.
+/// Settings that control how the operator advances members through the migration steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Migration {
-    /// The order in which namespaces start to encrypt under a rule between members. A wave starts when the earlier ones are
-    /// complete. Namespaces that are not listed form the last wave.
+    /// The order in which namespaces start encrypting under a member-to-member rule. Each wave
+    /// starts when all earlier waves are complete. Unlisted namespaces form the last wave.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub waves: Vec<Wave>,
-    /// Seconds for which the operator watches members before they start to drop unencrypted packets.
+    /// Seconds for which the operator watches members before they start to drop unencrypted
+    /// packets.
     #[serde(default = "int::<30>")]
     #[schemars(range(min = 1, max = 3600))]
     pub hold_seconds: i32,
-    /// What happens if members fail during that time. `RollBack`: they send unencrypted again until you retry. `Hold`: they
-    /// stay at their step until the failure is gone.
+    /// Action if members fail during the hold period. `RollBack`: members revert to sending
+    /// unencrypted until you retry. `Hold`: members stay at their current step until the failure
+    /// clears.
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// What happens if a member cannot take over an open connection to a Service. `Wait`: the step waits until the connection
-    /// ends. `Reset`: the step goes ahead and breaks the connection.
+    /// Action if a member cannot take over an open connection to a Service. `Wait`: the step waits
+    /// until the connection closes. `Reset`: the step proceeds and breaks the connection.
     #[serde(default)]
     pub open_connections: OpenConnections,
-    /// `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step towards more encryption.
+    /// `Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step
+    /// towards more encryption.
     #[serde(default)]
     pub mode: MigrationMode,
 }
@@ -54,37 +57,37 @@ pub struct Wave {
     pub namespaces: Vec<String>,
 }
 
-/// What a migration does after a failure.
+/// Action of a migration after a failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum OnFailure {
-    /// It goes back one step.
+    /// The migration rolls back one step.
     #[default]
     RollBack,
-    /// It stays at its step.
+    /// The migration stays at its current step.
     Hold,
 }
 
-/// What a migration does with connections that a step would break.
+/// Handling of open connections that a migration step would break.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum OpenConnections {
-    /// It waits until they end.
+    /// The migration waits until the connections close.
     #[default]
     Wait,
-    /// It breaks them.
+    /// The migration proceeds and breaks the connections.
     Reset,
 }
 
 /// Whether a migration advances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum MigrationMode {
-    /// It advances.
+    /// The migration advances automatically.
     #[default]
     Automatic,
-    /// It only goes back.
+    /// The migration does not advance, but can still roll back.
     Paused,
 }
 
-/// A step of a migration. Two pods use the lower one of their steps with each other.
+/// A step of a migration. Traffic between two pods follows the lower of their two steps.
 #[derive(
     Clone,
     Copy,
@@ -100,14 +103,14 @@ pub enum MigrationMode {
     JsonSchema,
 )]
 pub enum MigrationStep {
-    /// Members send unencrypted, and accept both.
+    /// Members send unencrypted, and accept both encrypted and unencrypted packets.
     InboundOnly,
-    /// Members encrypt, and accept both.
+    /// Members encrypt, and accept both encrypted and unencrypted packets.
     InboundOptional,
     /// Members encrypt, and drop unencrypted packets from each other.
     #[default]
     Bidirectional,
-    /// Members also refuse connections from outsiders.
+    /// Like `Bidirectional`, but members also reject connections from outsiders.
     Strict,
 }
 
@@ -115,25 +118,27 @@ pub enum MigrationStep {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MigrationStatus {
-    /// The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
-    /// packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+    /// The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: members
+    /// encrypt but still accept unencrypted packets. `Bidirectional`: members drop unencrypted
+    /// packets. `Strict`: members also reject connections from outsiders.
     pub step: MigrationStep,
-    /// The step at which the migration started, below which it never rolls back. Absent once it is complete.
+    /// The step at which the migration started, below which it never rolls back. Absent once it is
+    /// complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<MigrationStep>,
-    /// When the current step started.
+    /// Start time of the current step.
     #[schemars(schema_with = "date_time")]
     pub since_time: Time,
-    /// What the migration waits for.
+    /// The condition that the migration is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub waiting_for: Option<String>,
-    /// The failure that holds the migration, or that rolled it back.
+    /// The failure that is blocking the migration or that caused a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub failure: Option<String>,
-    /// A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
-    /// annotation changes.
+    /// A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The
+    /// migration starts again when the annotation changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub last_handled_retry: Option<String>,

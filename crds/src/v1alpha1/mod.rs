@@ -1,8 +1,8 @@
-//! Version `v1alpha1` of the three kinds.
+//! Version `v1alpha1` of the custom resources.
 //!
-//! Rules that one object can be judged by are CEL rules on its schema, numbered C1 and up; the tests
-//! in `tests/cel_rules.rs` hold one accepted and one refused object for each. Rules that need several
-//! objects are decided by `operator-core`.
+//! Constraints on a single object are CEL rules in its schema. The `cel_rules` tests have an
+//! accepted and a rejected object for each rule. Constraints that span several objects are checked
+//! by `operator-core`.
 
 mod condition;
 mod exposure;

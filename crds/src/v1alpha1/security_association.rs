@@ -1,4 +1,4 @@
-//! SecurityAssociation: which traffic of a group is encrypted, and how.
+//! The SecurityAssociation resource: traffic rules and ESP settings for a group.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::{CustomResource, KubeSchema};
@@ -12,7 +12,7 @@ use super::field::{
 };
 pub use crate::policy::Action;
 
-/// Which traffic of a group is encrypted, and how.
+/// Traffic rules that select the group traffic to encrypt, and the ESP settings for that traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "getvpn.dev",
@@ -27,7 +27,6 @@ pub use crate::policy::Action;
     derive = "PartialEq",
     doc = "A SecurityAssociation says which traffic of a GetVpnGroup is encrypted, and how. The rules of all SecurityAssociations of a group, by their order, are the policy that every member enforces.",
     selectable = ".spec.groupRef.name",
-    // C48
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$')")
         .message("name must be no more than 63 characters, start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
@@ -47,55 +46,53 @@ pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
     #[x_kube(validation = IMMUTABLE)]
     pub group_ref: GroupRef,
-    /// Position of these rules among the group's other SecurityAssociations: lower numbers are evaluated first. No two
-    /// SecurityAssociations of a group may have the same number.
+    /// Position of these rules among the group's other SecurityAssociations: lower numbers are
+    /// evaluated first. No two SecurityAssociations of a group may have the same number.
     #[schemars(range(min = 1, max = 10000))]
     pub order: i32,
-    /// How traffic is encrypted.
+    /// ESP cipher and encapsulation.
     #[serde(default)]
     pub transform: Transform,
-    /// Seconds a key encrypts traffic before the next one takes over; absent for the group's.
+    /// Lifetime of a traffic key in seconds. Defaults to the group's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 120, max = 86400))]
     pub lifetime_seconds: Option<i32>,
-    /// Kilobytes one member may encrypt under a key; absent for the group's.
+    /// Kilobytes that one member may encrypt with a key. Defaults to the group's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: Option<i64>,
-    /// How replayed packets are detected.
+    /// Anti-replay settings.
     #[serde(default)]
     pub anti_replay: AntiReplay,
-    /// The rules, evaluated from first to last; the first match decides. A packet that matches no rule of the group is not
-    /// encrypted.
+    /// Traffic rules, evaluated in order; the first match wins. A packet that matches no rule of
+    /// the group is not encrypted.
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(
         merge_strategy = ListMerge::Atomic,
-        // C18
         validation = ("self.exists(rule, rule.action == 'Permit')", "must contain at least one rule with `action` 'Permit'"),
-        // C19
         validation = ("self.all(rule, self.exists_one(other, other.name == rule.name))", "rule names must be unique"),
     )]
     pub rules: Vec<TrafficRule>,
 }
 
-/// How traffic is encrypted.
+/// ESP cipher and encapsulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transform {
-    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as `AES256CBC-SHA256`, is only for
-    /// groups of routers, whose `registration.gdoi.mode` is 'Only'.
+    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
+    /// `AES256CBC-SHA256`, is only for groups of routers, whose `registration.gdoi.mode` is 'Only'.
     #[serde(default)]
     #[schemars(schema_with = "encryption")]
     pub encryption: Encryption,
-    /// Form on the wire. `UDP`: ESP in UDP port 4500, which passes address translation and is spread over receive
-    /// queues. `ESP`: IP protocol 50 itself.
+    /// ESP encapsulation. `UDP`: ESP in UDP port 4500, which traverses NATs and is spread across
+    /// receive queues. `ESP`: native ESP (IP protocol 50).
     #[serde(default)]
     pub encapsulation: Encapsulation,
 }
 
 default_is_empty_object!(Transform, AntiReplay, SecurityAssociationStatus);
 
-/// Cipher of encrypted traffic. Each also authenticates.
+/// ESP cipher. Every option also provides integrity protection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encryption {
     /// AES in Galois/Counter Mode with a 256-bit key.
@@ -105,9 +102,9 @@ pub enum Encryption {
     /// AES in Galois/Counter Mode with a 128-bit key.
     #[serde(rename = "AES128GCM")]
     Aes128Gcm,
-    /// ChaCha20 with Poly1305, for processors without AES instructions.
+    /// ChaCha20 with Poly1305, for CPUs without AES instructions.
     ChaCha20Poly1305,
-    /// AES-256-CBC with HMAC-SHA-256. This and the following are for groups of routers only.
+    /// AES-256-CBC with HMAC-SHA-256. All CBC variants require a GDOI-only group.
     #[serde(rename = "AES256CBC-SHA256")]
     Aes256CbcSha256,
     /// AES-128-CBC with HMAC-SHA-256.
@@ -121,12 +118,12 @@ pub enum Encryption {
     Aes128CbcSha1,
 }
 
-/// Schema of `transform.encryption` (C20).
+/// Returns the schema of `transform.encryption`.
 ///
-/// The names of CBC ciphers without an HMAC are in the schema's list although [`Encryption`] has no such value: they are what people
-/// bring along from older configurations, and a rule can then tell them what to write instead, where the bare list
-/// would only say that the value is not supported. CBC is refused because it needs a separate integrity algorithm,
-/// and its unpredictable initialisation vectors do not fit counters that many senders share.
+/// The schema also lists CBC ciphers without an HMAC, which [`Encryption`] lacks. Users copy these
+/// names from legacy configurations, and a CEL rule can suggest a replacement where an enum error
+/// could not. Plain CBC is rejected because it needs a separate integrity algorithm, and its random
+/// IVs cannot carry the counters used with multiple senders.
 fn encryption(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -142,7 +139,7 @@ fn encryption(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Form of encrypted packets on the wire.
+/// Encapsulation of ESP packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Encapsulation {
     /// ESP in UDP port 4500.
@@ -154,62 +151,59 @@ pub enum Encapsulation {
     Esp,
 }
 
-/// How replayed packets are detected.
+/// Anti-replay settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C21
     validation = only_when("windowSeconds", "mode", "TimeBased"),
     validation = only_when("windowMilliseconds", "mode", "TimeBased"),
-    // C41
     validation = Rule::new("!has(self.windowSeconds) || !has(self.windowMilliseconds)")
         .message("only one of `windowSeconds` and `windowMilliseconds` may be set").field_path(".windowMilliseconds"),
 )]
 pub struct AntiReplay {
-    /// `TimeBased`: every packet carries the group's time, and one that is older than the window is dropped; duplicates
-    /// inside the window are found by the sender's counter. `Counter`: only the sender's counter is checked. `Disabled`:
-    /// replays are not detected. With `Counter`, a restarted member accepts each recorded packet of a valid key once more.
+    /// Anti-replay mode. `TimeBased`: each packet carries the group's pseudotime, and packets older
+    /// than the window are dropped; the sender's counter detects duplicates within the window.
+    /// `Counter`: only the sender's counter is checked. `Disabled`: replays are not detected. With
+    /// `Counter`, a restarted member accepts one replay of each packet whose key is still valid.
     #[serde(default)]
     pub mode: AntiReplayMode,
-    /// Oldest accepted packet in seconds, with 'TimeBased'; 5 when no window is set.
+    /// Maximum age of an accepted packet in seconds, for mode 'TimeBased'. The window is 5 seconds
+    /// if neither window field is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 100))]
     pub window_seconds: Option<i32>,
-    /// Oldest accepted packet in milliseconds, with 'TimeBased', for windows that are not whole seconds.
+    /// Maximum age of an accepted packet in milliseconds, for mode 'TimeBased'. Use it for a window
+    /// that is not a whole number of seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 100, max = 100000))]
     pub window_milliseconds: Option<i32>,
 }
 
-/// How replayed packets are found.
+/// Method of detecting replayed packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum AntiReplayMode {
-    /// By the group's time, and by counter inside the window.
+    /// Checks the packet's pseudotime, and the sender's counter within the time window.
     #[default]
     TimeBased,
-    /// By the sender's counter.
+    /// Checks only the sender's counter.
     Counter,
-    /// Not at all.
+    /// Does not detect replays.
     Disabled,
 }
 
-/// One rule: which packets, and what becomes of them.
+/// A traffic rule: a packet selector and an action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C16; an end that is no CIDR at all has its own message already
+    // Skip the family check for malformed CIDRs, which another rule already reports.
     validation = Rule::new("!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
         .message("`source` and `destination` must be of the same IP family").field_path(".destination"),
-    // C17
     validation = only_with_ports("sourcePorts"),
     validation = only_with_ports("destinationPorts"),
-    // C34
     validation = Rule::new("!has(self.protocolNumber) || self.protocol == 'Any'")
         .message("`protocolNumber` may be set only when `protocol` is 'Any'").field_path(".protocolNumber"),
-    // C42
     validation = Rule::new("!has(self.source) || !isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')")
         .message("`protocol` must be 'ICMP' for IPv4 and 'ICMPv6' for IPv6").field_path(".protocol"),
-    // C67
     validation = Rule::new("has(self.between) != has(self.source) && has(self.between) != has(self.destination)")
         .message("either `source` and `destination`, or `between` must be set"),
     validation = Rule::new("!has(self.between) || self.action == 'Permit'")
@@ -220,17 +214,18 @@ pub struct TrafficRule {
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = LABEL)]
     pub name: String,
-    /// `Permit`: matching packets are encrypted. `Deny`: they are not.
+    /// `Permit`: matching packets are encrypted. `Deny`: matching packets are left unencrypted.
     pub action: Action,
     /// Protocol of the packets.
     #[serde(default)]
     pub protocol: Protocol,
-    /// Number of the protocol, for protocols without a name here. May be set only when `protocol` is 'Any'.
+    /// IP protocol number, for protocols that `protocol` does not list. May be set only when
+    /// `protocol` is 'Any'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub protocol_number: Option<i32>,
-    /// `Members`: the rule matches unicast packets between two pods of the group, of both IP versions. It takes the place of
-    /// `source` and `destination`. Gateways and VMs ignore it.
+    /// `Members`: the rule matches IPv4 and IPv6 unicast packets between any two pods of the group.
+    /// Set this field instead of `source` and `destination`. Gateways and VMs ignore such a rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub between: Option<Between>,
     /// Source of the packets. Required unless `between` is set.
@@ -249,12 +244,13 @@ pub struct TrafficRule {
     #[schemars(length(min = 1, max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub destination_ports: Vec<PortRange>,
-    /// `Auto`: if source and destination differ, a rule for the return direction is added. `Disabled`: it is not.
+    /// `Auto`: if source and destination differ, a reverse rule is added for return traffic.
+    /// `Disabled`: no reverse rule is added.
     #[serde(default)]
     pub mirror: Mirror,
 }
 
-/// The ends of a rule that names no networks.
+/// Endpoints of a rule that matches by group membership instead of by CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Between {
     /// Any two pods of the group.
@@ -290,13 +286,13 @@ pub enum Protocol {
     Esp,
 }
 
-/// Whether the rule for the way back is added.
+/// Whether a reverse rule is added for return traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Mirror {
-    /// When the two ends differ.
+    /// A reverse rule is added if source and destination differ.
     #[default]
     Auto,
-    /// Never.
+    /// No reverse rule is added.
     Disabled,
 }
 
@@ -304,35 +300,35 @@ pub enum Mirror {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SecurityAssociationStatus {
-    /// `metadata.generation` this status was computed for; -1 before the first time.
+    /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
     #[serde(default = "never_observed")]
     #[schemars(schema_with = "observed_generation")]
     pub observed_generation: i64,
-    /// Ready and Accepted.
+    /// The Ready and Accepted conditions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions")]
     pub conditions: Vec<Condition>,
-    /// Rules that encrypt, reverse rules included.
+    /// Number of Permit rules, including reverse rules.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
-    /// Security associations every member holds for it, in both directions.
+    /// Number of inbound and outbound SAs that each member holds for this object.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub security_associations: i32,
-    /// The group whose policy includes it.
+    /// The group whose policy includes this SecurityAssociation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_by: Option<AcceptedBy>,
 }
 
-/// The group that took a SecurityAssociation into its policy.
+/// The group whose policy includes a SecurityAssociation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AcceptedBy {
     /// Name of the group.
     #[schemars(length(max = 253))]
     pub group: String,
-    /// The policy it is part of.
+    /// Revision of the policy that includes the SecurityAssociation.
     #[schemars(length(max = 64))]
     pub policy_revision: String,
 }

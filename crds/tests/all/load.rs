@@ -1,4 +1,4 @@
-//! Reading files: what users write comes out with its defaults, and every mistake is told with its place.
+//! Tests of manifest loading: defaults are applied, and every error is reported with its location.
 
 use crds::load;
 use crds::v1alpha1::{Direction, Encryption, FailureMode};
@@ -125,7 +125,7 @@ fn a_file_may_have_ten_thousand_documents() {
         refused.ends_with(": has more than 10000 documents; split the file"),
         "{refused}"
     );
-    // Refused at once: nothing of it is parsed.
+    // The document limit is checked before parsing, so the syntax errors are not reported.
     let malformed = format!("kind: [\n{}", "---\nkind: [\n".repeat(10_000));
     let refused = messages(&malformed).pop().expect("a refusal");
     assert!(
@@ -259,7 +259,7 @@ fn mistakes_of_all_documents_are_told_at_once() {
     );
 }
 
-/// As `kubectl get -o yaml` writes several objects.
+/// `kubectl get -o yaml` prints multiple objects as a `List`.
 #[test]
 fn the_items_of_a_list_are_taken_like_documents() {
     let item = |text: &str| format!("- {}\n", text.trim_end().replace('\n', "\n  "));

@@ -1,4 +1,4 @@
-//! Resources as they are read from files, and what their schemas say.
+//! Tests of manifest loading and of the CRD schemas.
 
 mod load;
 mod ranges;

@@ -1,10 +1,11 @@
-//! Ranges and defaults of settings, and where each page of an older manager's policy is.
+//! Tests of value ranges and defaults, and that every policy page of a legacy management UI maps to
+//! a CRD field.
 
 use crate::support::{group, member, security_association, with};
 use crds::Kind;
 use serde_json::{Value, json};
 
-/// What the schema says about a new object.
+/// Validates a new object and returns the error messages.
 fn create(object: &Value) -> Vec<String> {
     let kind = Kind::from_name(object["kind"].as_str().expect("a kind")).expect("our kind");
     let violations = crds::check::create(kind, object).err();
@@ -12,7 +13,7 @@ fn create(object: &Value) -> Vec<String> {
     violations.map(|violation| violation.to_string()).collect()
 }
 
-/// What is said about a group with this value.
+/// Returns the validation errors of a group that has `value` at `pointer`.
 fn group_with(pointer: &str, value: i64) -> Vec<String> {
     let parent = pointer.rsplit_once('/').expect("a pointer").0;
     let mut object = group();
@@ -194,7 +195,7 @@ fn the_list_of_members_has_the_columns_of_the_table() {
                 (text("name"), text("jsonPath"))
             })
             .collect();
-    // The device is the object's own name, which every list has.
+    // The legacy table's device column corresponds to the object name, which kubectl always prints.
     for (name, path) in [
         ("Interfaces", ".spec.interfaces"),
         ("Local-Interface", ".spec.localInterface"),

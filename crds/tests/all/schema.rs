@@ -1,4 +1,4 @@
-//! What every schema must keep to, so that the API server accepts it and people are told what they did wrong.
+//! Schema conventions which ensure that the API server accepts the CRDs and reports helpful errors.
 
 use crds::{Kind, generate, manifest};
 use serde_json::Value;
@@ -153,7 +153,8 @@ fn every_default_of_an_object_is_written_out() {
             .as_object()
             .is_some_and(serde_json::Map::is_empty)
     });
-    // A default must hold everything its schema would fill in, for not every tool fills in twice.
+    // An object's default must include the defaults of its fields, because not every tool applies
+    // defaults recursively.
     every_node(|path, node| {
         if let Some(default) = node["default"]
             .as_object()

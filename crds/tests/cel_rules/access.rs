@@ -1,4 +1,4 @@
-//! Rules about who may join a group.
+//! Tests of the CEL rules for group access control.
 
 use serde_json::{Value, json};
 
@@ -257,7 +257,8 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
                 "spec.authentication.certificate.secretRef: `secretRef` must be set when `issuer` is 'Secret' and may not be set otherwise",
             ],
         ),
-        // Key servers always name themselves as their certificate does; what members do is this field.
+        // `identity` applies only to members. Key servers always use the identity in their
+        // certificate.
         case(
             "a distinguished name as identity",
             &group(),

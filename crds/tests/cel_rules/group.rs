@@ -1,4 +1,4 @@
-//! Rules about the keys of a group.
+//! Tests of the CEL rules for a group's keys and immutable fields.
 
 use crds::{Kind, check};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Rules about the key servers of a group.
+//! Tests of the CEL rules for a group's key servers.
 
 use serde_json::{Value, json};
 

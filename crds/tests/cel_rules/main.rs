@@ -1,8 +1,9 @@
-//! Every rule that one object is judged by: an object it accepts, one it refuses, and the exact words.
+//! Tests of every CEL rule, each with an accepted object, a rejected object and the exact error
+//! messages.
 //!
-//! Each object goes through the manifest's schema, as in an API server, and through the typed `validate_cel` and
-//! `validate_cel_update` that the operator uses; both must say the same. So must a real API server where there is one
-//! to ask: `cargo xtask test --only cluster`.
+//! Each object is validated both against the CRD schema and by the typed `validate_cel` and
+//! `validate_cel_update` that the operator uses. The results must agree. With
+//! `cargo xtask test --only cluster`, they must also agree with a real API server.
 
 mod access;
 mod group;
@@ -16,7 +17,7 @@ mod support;
 use serde_json::Value;
 use support::{create, update, with};
 
-/// One rule with an object that keeps it, one that breaks it, and what is said about the latter.
+/// A test case for one CEL rule: a valid object, an invalid object and the expected errors.
 pub(crate) struct Case {
     pub(crate) rule: &'static str,
     pub(crate) accepted: Value,
@@ -24,7 +25,7 @@ pub(crate) struct Case {
     says: &'static [&'static str],
 }
 
-/// A case whose objects differ from `base` by what is written at each pointer.
+/// Builds a test case by patching `base` at the given JSON pointers.
 pub(crate) fn case(
     rule: &'static str,
     base: &Value,
@@ -66,7 +67,7 @@ pub(crate) fn run(cases: Vec<Case>) {
     }
 }
 
-/// A rule that compares an object with what it was before.
+/// Tests a transition rule by validating updates from `old` to `accepted` and to `rejected`.
 pub(crate) fn run_update(
     rule: &str,
     old: &Value,

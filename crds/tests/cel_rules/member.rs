@@ -1,4 +1,4 @@
-//! Rules about a GroupMember.
+//! Tests of the CEL rules for a GroupMember.
 
 use serde_json::{Value, json};
 

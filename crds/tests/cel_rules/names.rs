@@ -1,4 +1,4 @@
-//! Rules about names and references.
+//! Tests of the CEL rules for names and references.
 
 use serde_json::json;
 

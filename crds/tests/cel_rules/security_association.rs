@@ -1,4 +1,4 @@
-//! Rules about a SecurityAssociation.
+//! Tests of the CEL rules for a SecurityAssociation.
 
 use serde_json::{Value, json};
 

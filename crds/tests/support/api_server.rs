@@ -1,15 +1,17 @@
-//! Compares the results of validation with those of a real API server, if `GETVPN_KUBECONFIG` names one.
+//! Compares the results of validation with those of a real API server, if `GETVPN_KUBECONFIG` names
+//! one.
 
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
-/// Keeps the operator from acting on an object that exists for a moment.
+/// Annotation that stops the operator from reconciling a short-lived test object.
 const PAUSED: (&str, &str) = ("getvpn.dev/reconcile", "paused");
 const NAMESPACE: &str = "default";
 
-/// Asserts that the API server reports the `expected` errors for a new object, or for an update of `old`.
+/// Asserts that the API server reports the `expected` errors for a new object, or for an update of
+/// `old`.
 pub(super) fn agrees(object: &Value, old: Option<&Value>, expected: &[String]) {
     let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") else {
         return;
@@ -64,7 +66,8 @@ async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
         let current = api.get(name).await.expect("the object");
         new["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);
         match dry_run(client, "PUT", &path, &new).await {
-            // The operator wrote to the object in between.
+            // The operator modified the object concurrently, so retry with the new resource
+            // version.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             result => break result,
         }
@@ -79,7 +82,8 @@ async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
     result
 }
 
-/// Unknown fields are errors, as they are with kubectl.
+/// Sends a dry-run request with strict field validation, so that unknown fields are errors as they
+/// are with kubectl.
 async fn dry_run(client: &Client, method: &str, path: &str, object: &Value) -> kube::Result<()> {
     let request = http::Request::builder()
         .method(method)

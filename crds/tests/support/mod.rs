@@ -1,4 +1,4 @@
-//! Small valid objects, and the ways of judging an object.
+//! Minimal valid objects and validation helpers for the tests.
 
 #![allow(
     dead_code,
@@ -13,7 +13,7 @@ use crds::check::{self, Violation};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use serde_json::{Value, json};
 
-/// The smallest group with its own key servers.
+/// Returns a minimal GetVpnGroup with its own key servers.
 pub fn group() -> Value {
     json!({
         "apiVersion": "getvpn.dev/v1alpha1",
@@ -23,7 +23,7 @@ pub fn group() -> Value {
     })
 }
 
-/// The smallest security association.
+/// Returns a minimal SecurityAssociation.
 pub fn security_association() -> Value {
     json!({
         "apiVersion": "getvpn.dev/v1alpha1",
@@ -37,7 +37,7 @@ pub fn security_association() -> Value {
     })
 }
 
-/// The smallest member.
+/// Returns a minimal GroupMember.
 pub fn member() -> Value {
     json!({
         "apiVersion": "getvpn.dev/v1alpha1",
@@ -47,7 +47,8 @@ pub fn member() -> Value {
     })
 }
 
-/// `object` with `value` written at the JSON pointer; `null` removes what is there.
+/// Returns a copy of `object` with `value` set at the JSON pointer. A `null` value removes the
+/// field.
 pub fn with(object: &Value, pointer: &str, value: Value) -> Value {
     let mut changed = object.clone();
     let (parent, key) = pointer.rsplit_once('/').expect("a pointer");
@@ -63,7 +64,8 @@ pub fn with(object: &Value, pointer: &str, value: Value) -> Value {
     changed
 }
 
-/// What both judges say about a new object.
+/// Validates a new object and returns the error messages. Asserts that schema validation and typed
+/// validation agree.
 pub fn create(object: &Value) -> Vec<String> {
     let by_schema = words(check::create(kind(object), object));
     agree(&by_schema, typed(object, None));
@@ -71,7 +73,8 @@ pub fn create(object: &Value) -> Vec<String> {
     by_schema
 }
 
-/// What both judges say about a changed object.
+/// Validates an update and returns the error messages. Asserts that schema validation and typed
+/// validation agree.
 pub fn update(object: &Value, old: &Value) -> Vec<String> {
     let by_schema = words(check::update(kind(object), object, old));
     agree(&by_schema, typed(object, Some(old)));
@@ -92,7 +95,8 @@ fn words(result: Result<(), Vec<Violation>>) -> Vec<String> {
         .collect()
 }
 
-/// The two judges agree, except about objects the types cannot hold.
+/// Asserts that schema validation and typed validation report the same errors. An object that
+/// cannot be deserialized only has to fail schema validation.
 fn agree(by_schema: &[String], by_type: Option<Vec<String>>) {
     if let Some(by_type) = by_type {
         assert_eq!(by_schema, by_type, "the manifest and the type judge alike");

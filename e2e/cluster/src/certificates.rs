@@ -1,4 +1,4 @@
-//! The cluster's authorities, certificates and kubeconfigs, made with OpenSSL.
+//! Generates the cluster's CAs, certificates and kubeconfigs with OpenSSL.
 
 use std::fs;
 use std::path::Path;
@@ -12,14 +12,15 @@ use crate::network::{API_SERVICE, CONTROL, Node};
 use crate::place::Place;
 use processes::run;
 
-/// Days for which everything is valid: longer than any test cluster lives.
+/// Certificate validity in days, longer than the lifetime of any test cluster.
 const DAYS: &str = "365";
 
-/// Makes every key, certificate and kubeconfig of a cluster with these nodes.
+/// Generates all keys, certificates and kubeconfigs for a cluster with the given nodes.
 pub(crate) fn make(place: &Place, nodes: &[Node]) -> Result<()> {
     let keys = place.keys();
     files::make_directory(&keys)?;
-    // Without a configuration of our own, OpenSSL would add the extensions of an authority.
+    // Use a minimal configuration, because OpenSSL's default adds CA extensions to every
+    // certificate.
     let configuration = "[req]\ndistinguished_name=dn\n[dn]\n";
     fs::write(keys.join("openssl.cnf"), configuration)?;
     let authority = Authority::new(&keys, "ca", "kubernetes")?;
@@ -74,7 +75,8 @@ impl<'a> Authority<'a> {
         Ok(Self { keys, file })
     }
 
-    /// The certificate of a server with these alternative names; without them, that of a client.
+    /// Issues a server certificate with the given subject alternative names, or a client
+    /// certificate if `alt_names` is `None`.
     fn issue(&self, file: &str, subject: &str, server: Option<&str>) -> Result<()> {
         let mut command = request(self.keys, file, subject);
         command
@@ -93,7 +95,8 @@ impl<'a> Authority<'a> {
     }
 }
 
-/// The command that writes a new key and its certificate: add the extensions.
+/// Builds an `openssl req` command that writes a new key and certificate. The caller adds the
+/// extensions.
 fn request(keys: &Path, file: &str, subject: &str) -> Command {
     let mut command = Command::new("openssl");
     command
@@ -106,7 +109,7 @@ fn request(keys: &Path, file: &str, subject: &str) -> Command {
     command
 }
 
-/// A kubeconfig in JSON, which is YAML too, that holds everything it needs.
+/// Writes a self-contained kubeconfig as JSON, which is also valid YAML.
 fn kubeconfig(place: &Place, user: &str, server: &str, file: &Path) -> Result<()> {
     let name = place.name();
     let data =

@@ -1,4 +1,4 @@
-//! One program of the cluster: how it is started, and how one sees that it serves.
+//! Starts a cluster component, such as etcd or a kubelet, and waits for it to become ready.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -13,37 +13,37 @@ use crate::place::Place;
 use crate::record::Records;
 use processes::{run, tail_of};
 
-/// How many times longer than its limit says a program may take: the limits are for a machine that does nothing else.
+/// Multiplier for readiness timeouts, whose base values assume an idle host.
 const BUSY: u32 = 4;
 
-/// How a program shows that it serves.
+/// Method of checking that a component is ready.
 #[derive(Debug, Clone)]
 enum Sign {
     Alive,
-    /// It answers 200 at this URL. `http` is asked inside of its machine, `https` from outside with
-    /// the administrator's certificate.
+    /// The URL returns status 200. An `http` URL is requested from inside the component's machine,
+    /// an `https` URL from the host with the admin certificate.
     Url(String),
-    /// It accepts connections on this socket inside of its machine.
+    /// The Unix socket at this path inside the component's machine accepts connections.
     Socket(String),
 }
 
-/// A program of the cluster.
+/// Command line and readiness check of a cluster daemon, such as etcd or a kubelet.
 #[derive(Debug, Clone)]
 pub(crate) struct Component {
-    /// The machine it runs in.
+    /// Name of the machine that the component runs in.
     pub(crate) machine: String,
-    /// Its name, and that of its log.
+    /// Component name, also used in the log file name.
     pub(crate) name: &'static str,
     program: PathBuf,
     arguments: Vec<String>,
     sign: Sign,
     limit: Duration,
-    /// Whether it is started again when it ends before it serves.
+    /// Whether to restart the component if it exits before becoming ready.
     restarts: bool,
 }
 
 impl Component {
-    /// A program without options.
+    /// Creates a component with no command-line arguments.
     pub(crate) fn new(machine: &str, name: &'static str, program: PathBuf) -> Self {
         Self {
             machine: machine.to_owned(),
@@ -73,27 +73,28 @@ impl Component {
         self
     }
 
-    /// It serves when this URL answers.
+    /// Treats the component as ready once `url` returns status 200.
     pub(crate) fn ready(mut self, url: &str, limit: Duration) -> Self {
         self.sign = Sign::Url(url.to_owned());
         self.limit = limit;
         self
     }
 
-    /// It serves when this socket accepts a connection.
+    /// Treats the component as ready once the Unix socket at `path` accepts a connection.
     pub(crate) fn socket(mut self, path: &str, limit: Duration) -> Self {
         self.sign = Sign::Socket(path.to_owned());
         self.limit = limit;
         self
     }
 
-    /// It ends when what it needs is not ready, and counts on a service manager to start it again.
+    /// Enables restarts during startup, for a component that exits when a dependency is not ready
+    /// and relies on a service manager.
     pub(crate) fn restarted(mut self) -> Self {
         self.restarts = true;
         self
     }
 
-    /// Name of its log, without the suffix.
+    /// Returns the log file name without its extension.
     pub(crate) fn log_name(&self) -> String {
         format!("{}-{}", self.machine, self.name)
     }
@@ -104,7 +105,7 @@ impl Component {
             .is_some_and(crate::record::Process::is_alive)
     }
 
-    /// Starts it unless it runs; answers whether it was started.
+    /// Starts the component unless it is already running. Returns whether it was started.
     pub(crate) fn start(
         &self,
         place: &Place,
@@ -119,7 +120,7 @@ impl Component {
         Ok(true)
     }
 
-    /// Waits until it serves.
+    /// Waits until the component passes its readiness check.
     pub(crate) fn wait(
         &self,
         place: &Place,
@@ -149,7 +150,7 @@ impl Component {
         match &self.sign {
             Sign::Alive => true,
             Sign::Socket(path) => {
-                // The root directory of the machine as this process sees it.
+                // Reach the socket in the machine's mount namespace through `/proc/PID/root`.
                 UnixStream::connect(format!("/proc/{}/root{path}", machine.init.pid)).is_ok()
             }
             Sign::Url(url) if url.starts_with("https://") => {
@@ -165,7 +166,7 @@ impl Component {
     }
 }
 
-/// Whether an `http` URL of a machine's loopback address answers 200.
+/// Returns whether an `http` URL on the machine's loopback address responds with status 200.
 fn http_ok(machine: &Machine, url: &str) -> bool {
     let Some((host, path)) = url
         .strip_prefix("http://")

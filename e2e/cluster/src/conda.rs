@@ -1,4 +1,4 @@
-//! Installs programs from conda-forge into the cache, with `micromamba`.
+//! Installs conda-forge packages into the cache with `micromamba`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,14 +18,16 @@ const COMPLETE: &str = "complete";
 pub struct Packages<'a>(pub &'a [&'a str]);
 
 impl Packages<'_> {
-    /// Returns the directory with the programs, if they are installed.
+    /// Returns the environment's `bin` directory if the packages are installed.
     pub fn installed(self, place: &Place) -> Option<PathBuf> {
         let prefix = self.prefix(place);
         prefix.join(COMPLETE).is_file().then(|| prefix.join("bin"))
     }
 
-    /// Installs the packages if necessary, and returns the directory with their programs. Returns `None` without `micromamba`,
-    /// and with a warning if it fails: conda-forge does not have every package for every architecture.
+    /// Installs the packages if necessary and returns the environment's `bin` directory.
+    ///
+    /// Returns `None` if `micromamba` is missing or fails. A failure only prints a warning, because
+    /// conda-forge does not have every package for every architecture.
     pub fn install(self, place: &Place) -> Result<Option<PathBuf>> {
         let (None, Some(micromamba)) = (self.installed(place), processes::find("micromamba"))
         else {
@@ -59,7 +61,7 @@ impl Packages<'_> {
             .arg("--prefix")
             .arg(&prefix)
             .args(self.0);
-        // It would list the environment in the user's `~/.conda`.
+        // Stop micromamba from registering the environment in the user's `~/.conda`.
         command.env("MAMBA_REGISTER_ENVS", "false");
         match processes::run(&mut command) {
             Ok(_) => files::write(&prefix.join(COMPLETE), "")?,

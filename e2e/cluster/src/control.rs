@@ -1,4 +1,4 @@
-//! The control plane: etcd, the API server, the controllers, the scheduler.
+//! Control plane components: etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::like::Like;
 use crate::network::{CONTROL, PodNetwork, SERVICES};
 use crate::place::Place;
 
-/// Name of the machine of the control plane.
+/// Name of the machine that runs the control plane.
 pub(crate) const MACHINE: &str = "control";
 
-/// Every request to the API server is logged without its body, so that a test can see which rules of a
-/// role are used.
+/// Audit policy that logs API requests without their bodies, so that tests can check which RBAC
+/// rules are used.
 const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
@@ -27,10 +27,11 @@ rules:
 - level: Metadata
 ";
 
-/// The file with [`ADMISSION`].
+/// Name of the file that [`ADMISSION_CONFIG`] is written to.
 const ADMISSION_FILE: &str = "admission.yaml";
 
-/// What [`Like::Hardened`] asks of pods whose namespace says nothing.
+/// Admission configuration for [`ClusterFlavor::Hardened`]. Enforces Pod Security `restricted` in
+/// namespaces that set no level.
 const ADMISSION: &str = "apiVersion: apiserver.config.k8s.io/v1
 kind: AdmissionConfiguration
 plugins:
@@ -42,13 +43,13 @@ plugins:
     exemptions: {namespaces: [kube-system]}
 ";
 
-/// Writes what the programs read.
+/// Writes the API server's audit policy and admission configuration.
 pub(crate) fn write_files(place: &Place) -> Result<()> {
     files::write(&place.state.join("audit-policy.yaml"), AUDIT_POLICY)?;
     files::write(&place.state.join(ADMISSION_FILE), ADMISSION)
 }
 
-/// The control plane's programs, in the order in which they start.
+/// Returns the control plane components in startup order.
 pub(crate) fn components(
     place: &Place,
     programs: &Path,
@@ -72,7 +73,7 @@ fn etcd() -> Component {
         .option("--listen-peer-urls", "http://127.0.0.1:2380")
         .option("--initial-advertise-peer-urls", "http://127.0.0.1:2380")
         .option("--initial-cluster", "control=http://127.0.0.1:2380")
-        // The data of this cluster is thrown away by `down`: it need not survive a power cut.
+        // Skip fsync: `down` discards the data, so it need not survive a power failure.
         .flag("--unsafe-no-fsync")
         .option("--auto-compaction-retention", "10m")
         .option("--quota-backend-bytes", "2147483648")
@@ -112,8 +113,9 @@ fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
         .option("--authorization-mode", "Node,RBAC")
         .option(
             "--enable-admission-plugins",
-            // The second is off by default and on in OpenShift: an owner's deletion waits only for objects of those who
-            // may change its finalizers.
+            // `OwnerReferencesPermissionEnforcement` is off by default but on in OpenShift. It lets
+            // a client set `blockOwnerDeletion` only if the client may update the owner's
+            // finalizers.
             "NodeRestriction,OwnerReferencesPermissionEnforcement",
         )
         .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
@@ -123,7 +125,8 @@ fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
         .option("--requestheader-username-headers", "X-Remote-User")
         .file("--proxy-client-cert-file", key("front-proxy-client.crt"))
         .file("--proxy-client-key-file", key("front-proxy-client.key"))
-        // No kube-proxy runs here: webhooks and aggregated APIs are called at their pods' addresses.
+        // The control plane has no kube-proxy, so call webhooks and aggregated APIs at their pod
+        // IPs.
         .option("--enable-aggregator-routing", "true")
         .option("--allow-privileged", "true")
         .option("--profiling", "false")
@@ -155,7 +158,7 @@ fn controllers(place: &Place, programs: &Path, pods: PodNetwork) -> Component {
         .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
 }
 
-/// A program that is a client of the API server, with a kubeconfig of its name.
+/// Returns a component that connects to the API server with the kubeconfig named after it.
 fn client(place: &Place, programs: &Path, name: &'static str) -> Component {
     let kubeconfig = || place.keys().join(format!("{name}.kubeconfig"));
     Component::new(MACHINE, name, programs.join(name))

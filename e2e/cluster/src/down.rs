@@ -1,4 +1,4 @@
-//! Takes a cluster down: nothing of it stays outside of the cache.
+//! Tears down a cluster, leaving only the binary cache.
 
 use std::fs;
 
@@ -10,8 +10,9 @@ use crate::record::Records;
 use crate::shape::Shape;
 use crate::{host, names};
 
-/// Ends every process of the cluster and removes its state; no cluster is no error.
-/// Errors: What could not be ended or removed.
+/// Kills all cluster processes and removes the cluster's state. Succeeds if there is no cluster.
+///
+/// Fails if a process cannot be killed or a resource cannot be removed.
 pub fn down(place: &Place) -> Result<()> {
     if Shape::read(place)?.is_none() {
         return Ok(());
@@ -20,13 +21,14 @@ pub fn down(place: &Place) -> Result<()> {
     remove(place)
 }
 
-/// As [`down`], for who holds the lock.
+/// Tears down the cluster like [`down`]. The caller must hold the cluster lock.
 pub(crate) fn remove(place: &Place) -> Result<()> {
     let Some(shape) = Shape::read(place)? else {
         return Ok(());
     };
     let records = Records::read(&place.state)?;
-    // The first process of a machine takes all others with it, and is gone only after them.
+    // Killing a machine's init process kills its whole PID namespace, and init is the last process
+    // to exit.
     for process in records.all().iter().filter(|process| process.is_first()) {
         process.kill()?;
     }
@@ -43,7 +45,8 @@ pub(crate) fn remove(place: &Place) -> Result<()> {
         .with_context(|| format!("cannot remove {}", place.state.display()))
 }
 
-/// What of a cluster is there outside of its machines: for the test that `down` leaves nothing.
+/// Lists the cluster's state directory, mounts and cgroups that still exist on the host. Used to
+/// test that `down` cleans up.
 pub fn left(place: &Place) -> Vec<String> {
     let mut left = Vec::new();
     if place.state.exists() {

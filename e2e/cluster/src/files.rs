@@ -1,4 +1,4 @@
-//! Files, with their names in errors.
+//! File system helpers that include the path in their errors.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ pub fn read_text(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| cannot("read", file))
 }
 
-/// None when there is no such file.
+/// Reads and parses a JSON file. Returns `None` if the file does not exist.
 pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<Option<T>> {
     let text = match fs::read(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -30,7 +30,7 @@ pub fn write(file: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     fs::write(file, content).with_context(|| cannot("write", file))
 }
 
-/// Writes so that a reader sees the old content or all of the new one.
+/// Replaces `file` atomically, so that readers never see partial content.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
     let part = file.with_extension("part");
     fs::write(&part, content)
@@ -38,7 +38,7 @@ pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
         .with_context(|| cannot("write", file))
 }
 
-/// Creates it, and those above it.
+/// Creates `directory` and any missing parents.
 pub fn make_directory(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory).with_context(|| cannot("make", directory))
 }
@@ -47,7 +47,7 @@ pub(crate) fn cannot(verb: &str, path: &Path) -> String {
     format!("cannot {verb} {}", path.display())
 }
 
-/// SHA-256, in hexadecimal digits.
+/// Returns the hex-encoded SHA-256 digest of `content`.
 pub fn digest(content: &[u8]) -> String {
     let octets = Sha256::digest(content);
     octets.iter().map(|octet| format!("{octet:02x}")).collect()

@@ -1,5 +1,5 @@
-//! The way from outside to the API server: a port on this machine's loopback address, joined to the
-//! control machine's network. So nothing outside needs an interface or a route.
+//! Forwards a loopback port on the host to the API server in the control plane's network namespace.
+//! The host therefore needs no extra interface or route.
 
 use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,10 +11,10 @@ use crate::machine::Machine;
 use crate::place::Place;
 use crate::record::Records;
 
-/// Name in the records and of the log.
+/// Name of the port forwarder's process record and log file.
 pub(crate) const NAME: &str = "forward";
 
-/// Serves until it is killed.
+/// Forwards connections to the API server until the process is killed.
 pub fn serve(place: &Place) -> Result<()> {
     let records = Records::read(&place.state)?;
     let control =
@@ -25,7 +25,7 @@ pub fn serve(place: &Place) -> Result<()> {
         let Ok(outside) = connection else { continue };
         let control = control.clone();
         std::thread::spawn(move || {
-            // An error ends the connection, as the API server's own end would.
+            // On error, close the client connection, as would happen if the API server exited.
             let _ = join(&outside, &control);
             let _ = outside.shutdown(Shutdown::Both);
         });
@@ -45,7 +45,7 @@ fn join(outside: &TcpStream, control: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Copies one direction to its end, and hands the end on.
+/// Copies `from` to `to` until EOF, then propagates the shutdown.
 fn pump(mut from: &TcpStream, mut to: &TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);

@@ -1,5 +1,5 @@
-//! What a cluster needs of the machine it runs on, and all that it makes there outside of its own
-//! directory and namespaces: control groups.
+//! Checks the host's prerequisites for a cluster and manages the cluster's cgroups, which live
+//! outside its state directory and namespaces.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,9 +13,9 @@ use crate::files;
 use crate::place::Place;
 use processes::find;
 
-/// Where Debian puts the network plugins.
+/// Directory in which Debian installs the CNI plugins.
 pub(crate) const NETWORK_PLUGINS: &str = "/usr/lib/cni";
-/// Programs that are not ours and not built here.
+/// Third-party binaries that must be installed on the host.
 const PROGRAMS: [&str; 13] = [
     "cc",
     "containerd",
@@ -32,8 +32,8 @@ const PROGRAMS: [&str; 13] = [
     "unshare",
 ];
 
-/// Whether a cluster can run here.
-/// Errors: Everything that is missing, each with its remedy, in one message.
+/// Checks that the host can run a cluster. The error lists every missing prerequisite with its
+/// remedy.
 pub fn check(place: &Place) -> Result<()> {
     let mut faults = Vec::new();
     if !geteuid().is_root() {
@@ -81,7 +81,7 @@ pub fn check(place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Whether the port of the API server is free.
+/// Checks that the loopback port for the API server is free.
 pub(crate) fn check_port(port: u16) -> Result<()> {
     TcpListener::bind(("127.0.0.1", port))
         .map(drop)
@@ -90,17 +90,17 @@ pub(crate) fn check_port(port: u16) -> Result<()> {
         })
 }
 
-/// Whether the kernel has one control group hierarchy for everything (version 2).
+/// Returns whether the host uses the unified cgroup v2 hierarchy.
 pub(crate) fn unified() -> bool {
     Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
 }
 
-/// The control group of a node, as the kubelet names it.
+/// Returns a node's cgroup path in the form that the kubelet expects.
 pub(crate) fn group(place: &Place, node: &str) -> String {
     format!("/{}/{node}", place.name())
 }
 
-/// Makes the control group of a node in every hierarchy.
+/// Creates a node's cgroup in every hierarchy.
 pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
     for root in controllers() {
         let mut path = root.clone();
@@ -112,15 +112,16 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
                 }
                 _ => {}
             }
-            // By default the whole cluster gets as much CPU time as one terminal. Eight times that keeps it responsive beside
-            // a compiler, and does not starve a lab that runs at the same time.
+            // With the default CPU weight, the whole cluster gets the same share as one terminal
+            // session. Eight times that weight keeps the cluster responsive during a build without
+            // starving a concurrent lab.
             for (file, weight) in [("cpu.shares", "8192"), ("cpu.weight", "800")] {
                 if path.join(file).exists() {
                     fs::write(path.join(file), weight)
                         .with_context(|| format!("cannot write {file}"))?;
                 }
             }
-            // A new group of version 1 may use no processor and no memory node until it is told.
+            // A new cgroup v1 cpuset has no CPUs or memory nodes, so copy them from the parent.
             for file in ["cpuset.cpus", "cpuset.mems"] {
                 if let Some(parent) = path.parent()
                     && path.join(file).exists()
@@ -136,7 +137,7 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes every control group of the cluster.
+/// Removes all of the cluster's cgroups.
 pub(crate) fn remove_groups(place: &Place) -> Result<()> {
     for root in controllers() {
         remove_tree(&root.join(place.name()))?;
@@ -144,7 +145,7 @@ pub(crate) fn remove_groups(place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Whether any control group of the cluster exists.
+/// Returns the cluster's cgroups that still exist.
 pub(crate) fn groups_left(place: &Place) -> Vec<PathBuf> {
     controllers()
         .into_iter()
@@ -162,7 +163,7 @@ fn remove_tree(group: &Path) -> Result<()> {
             remove_tree(&entry.path())?;
         }
     }
-    // The kernel frees a group a moment after its last process is gone.
+    // Retry on `EBUSY`: the kernel releases a cgroup shortly after its last process exits.
     for _ in 0..3_000 {
         match fs::remove_dir(group) {
             Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => {
@@ -175,7 +176,7 @@ fn remove_tree(group: &Path) -> Result<()> {
     bail!("{} is still in use", group.display())
 }
 
-/// Roots of the hierarchies: one per controller in version 1, one in version 2.
+/// Returns the cgroup mount points: one per controller with cgroup v1, a single one with v2.
 fn controllers() -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let mut roots: Vec<PathBuf> = mounts

@@ -1,5 +1,5 @@
-//! Container images without a registry: an archive in OCI layout that `ctr images import`,
-//! `docker load`, `podman load` and `skopeo` read, the same octets for the same content.
+//! Builds reproducible container image archives without a registry. The archives use the OCI layout
+//! and can be read by `ctr images import`, `docker load`, `podman load` and `skopeo`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,43 +11,44 @@ use serde_json::{Value, json};
 use crate::files::{self, digest};
 use crate::tar::{Entry, Tree, compressed, pack};
 
-/// The time in every image: what is built from the same sources is the same.
+/// Fixed creation timestamp, which keeps images reproducible.
 const CREATED: &str = "1970-01-01T00:00:00Z";
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// An image to pack.
+/// Contents and configuration of a single-layer container image.
 #[derive(Debug, Clone, Default)]
 pub struct Image {
     /// Full name with a tag: `docker.io/getvpn/keyserver:0.2.0`.
     pub reference: String,
-    /// Files of its only layer.
+    /// Files in the image's only layer.
     pub files: Tree,
-    /// What a container runs.
+    /// Command that the container runs.
     pub entry_point: Vec<String>,
-    /// Numeric user and group that it runs as, as in `65532:65532`.
+    /// UID and GID that the container runs as, such as `65532:65532`.
     pub user: String,
     /// Environment, as `NAME=value`.
     pub environment: Vec<String>,
     /// Labels (`org.opencontainers.image.…`).
     pub labels: BTreeMap<String, String>,
-    /// Architecture of its programs in the words of images, as `arm64`; that of this machine without it.
+    /// OCI architecture name, such as `arm64`. Defaults to the host's architecture.
     pub architecture: Option<&'static str>,
-    /// Whether the layer is compressed, which takes a while and makes an archive that people download a third as large.
+    /// Whether to gzip the layer. Compression is slow but shrinks release archives to about a
+    /// third.
     pub is_compressed: bool,
 }
 
-/// The parts of a packed image that an archive names it by.
+/// Blobs and index entries of one image, ready to be added to an archive.
 #[derive(Debug, PartialEq, Eq)]
 struct Packed {
     blobs: Tree,
     digest: String,
     listed: Value,
-    /// For programs that know only the older format of `docker save`.
+    /// Entry in `manifest.json`, for tools that only read the legacy `docker save` format.
     older: Value,
 }
 
-/// Packs images into one file; answers the digests of their manifests.
+/// Writes `images` to a single archive and returns their manifest digests.
 pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     let packed = images.iter().map(Image::pack).collect::<Result<Vec<_>>>()?;
     let index = json!({
@@ -75,7 +76,7 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
 }
 
 impl Image {
-    /// Packs the image into a file; answers the digest of its manifest.
+    /// Writes the image to an archive and returns its manifest digest.
     pub fn write(&self, file: &Path) -> Result<String> {
         let digests = write_all(std::slice::from_ref(self), file)?;
         digests.into_iter().next().context("one image")
@@ -146,7 +147,7 @@ fn descriptor(kind: &str, content: &[u8], digest: &str) -> Value {
     })
 }
 
-/// This machine's architecture in the words of images.
+/// Returns the OCI name of the host's architecture.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! kubectl with the administrator's rights.
+//! Runs kubectl as the cluster administrator.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -8,21 +8,22 @@ use anyhow::Result;
 use crate::place::Place;
 use crate::programs::directory;
 
-/// The kubectl of the cluster's own version, in the cache.
+/// Returns the path of the cached kubectl that matches the cluster's version.
 pub fn program(place: &Place) -> Result<PathBuf> {
     Ok(directory(place)?.join("kubectl"))
 }
 
-/// A command that asks the cluster at `place`: add its arguments.
+/// Returns a kubectl command that uses the cluster's admin kubeconfig. The caller adds the
+/// arguments.
 pub fn kubectl(place: &Place) -> Result<Command> {
     let mut command = Command::new(program(place)?);
     command.arg("--kubeconfig").arg(place.kubeconfig());
-    // This saves a quarter of its CPU time.
+    // These Go runtime settings cut kubectl's CPU time by a quarter.
     command.envs([("GOGC", "400"), ("GOMAXPROCS", "1")]);
     Ok(command)
 }
 
-/// The helm that comes with the cluster's programs, in the cache.
+/// Returns the path of the cached helm binary.
 pub fn helm(place: &Place) -> Result<PathBuf> {
     Ok(directory(place)?.join("helm"))
 }

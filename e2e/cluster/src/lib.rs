@@ -1,14 +1,14 @@
-//! A real Kubernetes on one machine, in namespaces of its own.
+//! Runs a real Kubernetes cluster on one host, isolated in Linux namespaces.
 //!
-//! Kubernetes' own programs, with etcd, containerd, runc and the network
-//! plugins of Debian. The control plane and every node are *machines*: mount, process, network and
-//! host name namespaces whose first process keeps them. Outside there are only one directory of state,
-//! one of built programs, control groups and a port on the loopback address. A system containerd,
-//! its images, iptables and routes are never touched.
+//! The cluster uses the upstream Kubernetes binaries with Debian's etcd, containerd, runc and CNI
+//! plugins. The control plane and each node is a *machine*: a set of mount, PID, network and UTS
+//! namespaces kept alive by an init process. On the host, the cluster uses only a state directory,
+//! a binary cache, cgroups and a loopback port. The host's containerd, images, iptables rules and
+//! routes are never modified.
 
 mod certificates;
 mod component;
-/// Values of the chart for a cluster of this crate, as one `--set` of helm takes them.
+/// Chart values required on the test cluster, formatted as one `helm --set` argument.
 pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true,nodeAgent.networkConfigurations=/var/lib/cni/net.d,nodeAgent.networkPlugins=/var/lib/cni/bin";
 
 pub mod conda;

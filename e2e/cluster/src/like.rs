@@ -1,17 +1,18 @@
-//! Clusters as others run them: what works on one must work on all.
+//! Test cluster flavors that imitate common deployments. The product must work on all of them.
 
 use anyhow::bail;
 use serde::{Deserialize, Serialize};
 
-/// What a cluster is like, beside the addresses of its pods.
+/// Kind of deployment that the test cluster imitates. The pod network is configured separately.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Like {
-    /// As a developer's own: short names of nodes, one bridge on each, no rules.
+    /// A development cluster with short node names, one pod bridge per node and no policies.
     #[default]
     Plain,
-    /// As in a cloud: nodes have long names and are in zones, and each pod has a link of its own to its node.
+    /// A cloud cluster with long node names, zones and a point-to-point link between each pod and
+    /// its node.
     Cloud,
-    /// Like `Cloud`, with Pod Security `restricted` wherever a namespace does not say otherwise, and quotas for namespaces.
+    /// Like `Cloud`, plus namespace quotas and Pod Security `restricted` by default.
     Hardened,
 }
 
@@ -22,7 +23,7 @@ impl Like {
         self != Self::Plain
     }
 
-    /// Its name on command lines.
+    /// Returns the flavor's command-line name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Plain => "plain",

@@ -1,4 +1,4 @@
-//! Puts an image into every node's containerd.
+//! Imports images into containerd on every node.
 
 use std::fs::File;
 use std::path::Path;
@@ -36,7 +36,8 @@ pub fn load(place: &Place, archive: &Path) -> Result<()> {
 }
 
 fn load_into(machine: &Machine, archive: &Path) -> Result<()> {
-    // The archive need not lie where the machine sees it.
+    // Pass the archive on stdin, because its path may not be visible in the machine's mount
+    // namespace.
     let input =
         File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
     let output = machine

@@ -1,4 +1,4 @@
-//! One at a time: a lock on a file, released when it is dropped or its process ends.
+//! Exclusive file lock, released on drop or when the process exits.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -8,14 +8,14 @@ use anyhow::{Context, Result};
 pub(crate) struct Lock(#[expect(dead_code, reason = "held, not read")] File);
 
 impl Lock {
-    /// One command at a time works in the state directory of a cluster.
+    /// Locks the cluster's state directory, so that only one command uses it at a time.
     pub(crate) fn cluster(state: &Path) -> Result<Self> {
         Self::acquire(&state.join("lock"), || {
             println!("another command works on the cluster: waiting for it");
         })
     }
 
-    /// Takes the lock; calls `waiting` once when somebody else has it, then waits.
+    /// Acquires the lock. If it is already held, calls `on_blocked` once and then blocks.
     pub(crate) fn acquire(file: &Path, waiting: impl FnOnce()) -> Result<Self> {
         let context = || format!("cannot lock {}", file.display());
         let open = File::create(file).with_context(context)?;

@@ -1,6 +1,7 @@
-//! A machine of the cluster: mount, process, network and host name namespaces of its own.
+//! A simulated cluster host, made of its own mount, PID, network and UTS namespaces.
 //!
-//! When its first process ends, the kernel ends all others, and mounts, interfaces and rules vanish.
+//! When a machine's init process exits, the kernel kills its other processes and removes its
+//! mounts, interfaces and firewall rules.
 
 use std::fs;
 use std::path::Path;
@@ -15,20 +16,20 @@ use crate::place::Place;
 use crate::record::{FIRST, Process, Records};
 use processes::{ProcessRecord, run, tail_of};
 
-/// What makes a machine of new namespaces.
+/// Shell script that sets up a machine inside the new namespaces.
 const SCRIPT: &str = include_str!("../machine.sh");
-/// How long namespaces and mounts may take.
+/// Timeout for setting up a machine's namespaces and mounts.
 const START: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// `control`, `node-1`, …
+    /// Machine name, such as `control` or `node-1`.
     pub name: String,
     pub init: Process,
 }
 
 impl Machine {
-    /// The machine of that name, if it runs.
+    /// Returns the machine called `name` if it is running.
     pub fn find(records: &Records, name: &str) -> Option<Self> {
         let init = records.find(FIRST, Some(name))?;
         init.is_alive().then(|| Self {
@@ -37,8 +38,8 @@ impl Machine {
         })
     }
 
-    /// Starts a machine. `init` is the program of its first process; `visible` are directories that
-    /// stay at their own paths.
+    /// Starts a machine with `init` as PID 1. The host directories in `visible` stay accessible at
+    /// the same paths.
     pub(crate) fn start(
         place: &Place,
         records: &mut Records,
@@ -60,7 +61,7 @@ impl Machine {
             .args(visible);
         let starter = spawn(&mut command, &log)?;
         let program = fs::canonicalize(init)?;
-        // The script replaces itself by the init program when everything is mounted.
+        // The setup script execs the init binary once everything is mounted.
         let is_init =
             |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program);
         let Some(pid) = wait_for_child(starter, is_init) else {
@@ -75,7 +76,8 @@ impl Machine {
         Ok(machine)
     }
 
-    /// A command that runs inside: add the program and its arguments.
+    /// Returns an `nsenter` command for the machine's namespaces. The caller adds the program and
+    /// its arguments.
     pub fn enter(&self) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -84,7 +86,8 @@ impl Machine {
         command
     }
 
-    /// Starts a program inside, in a session of its own, with both outputs to the log.
+    /// Starts `program` inside the machine in a new session, with stdout and stderr redirected to
+    /// `log`.
     pub(crate) fn spawn(
         &self,
         records: &mut Records,
@@ -100,10 +103,11 @@ impl Machine {
             .args(enter.get_args())
             .arg(program)
             .args(arguments)
-            // Go programs collect garbage less often, which trades memory for CPU time.
+            // Make Go binaries collect garbage less often, trading memory for CPU time.
             .env("GOGC", "300");
         let starter = spawn(&mut command, log)?;
-        // A new process namespace holds for children only, so `nsenter` starts one and waits.
+        // Entering a PID namespace affects only child processes, so the program runs as a child of
+        // `nsenter`.
         let Some(pid) = wait_for_child(starter, |_| true) else {
             bail!("{name} does not start: {}", tail_of(log, 10));
         };
@@ -112,7 +116,8 @@ impl Machine {
         records.put(process)
     }
 
-    /// Calls `act` on a thread inside of its network: sockets that it opens belong there for good.
+    /// Runs `action` on a thread in the machine's network namespace. Sockets opened by `action`
+    /// stay in that namespace.
     pub fn in_network<T: Send>(&self, act: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let namespace = self.network_namespace();
         let name = &self.name;
@@ -136,13 +141,14 @@ impl Machine {
     }
 }
 
-/// Starts a program in the background with both outputs to a file.
+/// Starts `command` in the background with stdout and stderr redirected to `log`. Returns its PID.
 pub(crate) fn spawn(command: &mut Command, log: &Path) -> Result<i32> {
     let child = processes::spawn(command.current_dir("/"), log)?;
     Ok(child.id().cast_signed())
 }
 
-/// The child of `starter`, once it is ready; none when `starter` exits first, or it takes too long.
+/// Waits until the child of `parent_pid` satisfies `is_ready` and returns its PID. Returns `None`
+/// on timeout or if the parent exits first.
 fn wait_for_child(starter: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
     let deadline = Instant::now() + START;
     loop {
@@ -156,7 +162,7 @@ fn wait_for_child(starter: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
     }
 }
 
-/// The child of a process that has one.
+/// Returns the PID of the first child of `pid`, if any.
 fn only_child(pid: i32) -> Option<i32> {
     fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))
         .ok()?

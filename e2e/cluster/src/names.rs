@@ -1,4 +1,5 @@
-//! Names for the machines' networks, so that `ip netns exec getvpn-cluster-node-1 …` works.
+//! Registers the machines' network namespaces by name, so that
+//! `ip netns exec getvpn-cluster-node-1 …` works.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,15 +14,16 @@ use crate::files;
 use crate::machine::Machine;
 use crate::place::Place;
 
-/// Where `ip netns` looks.
+/// Directory in which `ip netns` looks up named namespaces.
 const DIRECTORY: &str = "/run/netns";
 
-/// The name of a machine's network.
+/// Returns the name of a machine's network namespace.
 pub fn of(place: &Place, machine: &str) -> String {
     format!("{}-{machine}", place.name())
 }
 
-/// Makes sure that no other cluster has the names. Names of an ended one, whose state is gone, are taken away.
+/// Checks that no running cluster uses the same netns names. Removes stale names left by a stopped
+/// cluster whose state is gone.
 pub(crate) fn check(place: &Place, machines: &[String]) -> Result<()> {
     for machine in machines {
         let path = path(place, machine);
@@ -43,12 +45,14 @@ pub(crate) fn check(place: &Place, machines: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Whether any process is in the network that a path names. A machine that runs always has its first one.
+/// Returns whether any process is in the network namespace at `path`. A running machine always has
+/// at least its init process.
 fn is_inhabited(path: &Path) -> io::Result<bool> {
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
     let network = identity(path)?;
     for entry in fs::read_dir("/proc")?.flatten() {
-        // What is no process has no network, and a process may end while we look.
+        // Ignore errors: not every `/proc` entry is a process, and a process may exit during the
+        // scan.
         if identity(&entry.path().join("ns/net")).is_ok_and(|own| own == network) {
             return Ok(true);
         }
@@ -56,7 +60,7 @@ fn is_inhabited(path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Names a machine's network.
+/// Bind-mounts the machine's network namespace under `/run/netns`.
 pub(crate) fn give(place: &Place, machine: &Machine) -> Result<()> {
     share_directory().with_context(|| format!("cannot prepare {DIRECTORY}"))?;
     let path = path(place, &machine.name);
@@ -66,8 +70,8 @@ pub(crate) fn give(place: &Place, machine: &Machine) -> Result<()> {
         .with_context(|| format!("cannot mount {}", path.display()))
 }
 
-/// Makes the directory a shared mount, as the first `ip netns add` does. Done later it would hide our mounts beneath it,
-/// where nobody can take them away.
+/// Makes `/run/netns` a shared mount, as the first `ip netns add` does. If `ip` did so later, the
+/// new mount would hide the cluster's bind mounts and they could not be unmounted.
 fn share_directory() -> Result<()> {
     fs::create_dir_all(DIRECTORY)?;
     let nothing = None::<&Path>;
@@ -77,7 +81,7 @@ fn share_directory() -> Result<()> {
         mount(nothing, directory, nothing, flags, nothing)
     };
     match share() {
-        // Not a mount of its own yet.
+        // The directory is not a mount point yet, so bind-mount it onto itself first.
         Err(Errno::EINVAL) => {
             let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
             mount(Some(directory), directory, nothing, flags, nothing)?;
@@ -88,11 +92,11 @@ fn share_directory() -> Result<()> {
     Ok(())
 }
 
-/// Takes the names of machines away.
+/// Unmounts and removes the machines' entries in `/run/netns`.
 pub(crate) fn take(place: &Place, machines: &[String]) -> Result<()> {
     for machine in machines {
         let path = path(place, machine);
-        // What was mounted twice is taken away twice.
+        // Unmount in a loop, because the path may have been mounted more than once.
         loop {
             match umount2(&path, MntFlags::MNT_DETACH) {
                 Ok(()) => {}

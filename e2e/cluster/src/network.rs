@@ -1,12 +1,12 @@
-//! Addresses of the cluster, and the wire between its machines.
+//! The cluster's address plan and the bridge that connects its machines.
 //!
 //! ```text
 //!   control 10.100.0.1 ── wire (bridge) ──┬── node-1 10.100.0.11 ── cni0 ── pods 10.244.1.0/24
 //!   (API server, etcd, …)                 └── node-2 10.100.0.12 ── cni0 ── pods 10.244.2.0/24
 //! ```
 //!
-//! All of it lies inside network namespaces: outside there is no interface, address, route or rule.
-//! Whatever pods of two nodes say to each other passes `wire`.
+//! Everything is inside network namespaces, so the host gets no interface, address, route or rule.
+//! All traffic between pods on different nodes crosses the `wire` bridge.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -19,30 +19,30 @@ use crate::like::Like;
 use crate::machine::Machine;
 use processes::run;
 
-/// Address of the machine of the control plane.
+/// IP address of the control plane machine.
 pub const CONTROL: Ipv4Addr = Ipv4Addr::new(10, 100, 0, 1);
-/// First address of the Services: the API server's own.
+/// ClusterIP of the API server, the first address in the Service CIDR.
 pub const API_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
-/// Address of the name service.
+/// ClusterIP of the DNS Service.
 pub const DNS_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
-/// Addresses of Services.
+/// Address range for Service ClusterIPs.
 pub const SERVICES: &str = "10.96.0.0/16";
-/// The bridge between the machines, in the control machine.
+/// Name of the bridge in the control plane machine that connects all machines.
 pub const WIRE: &str = "wire";
 
-/// Addresses of pods: a network of 16 bits, of which each node has 256 addresses. Others have other ones, and probes that
-/// come from elsewhere.
+/// The /16 pod CIDR, of which each node gets a /24. It is configurable because real clusters differ
+/// in their pod CIDR and in the source address of kubelet probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodNetwork {
-    /// Its first two octets.
+    /// First two bytes of the pod CIDR.
     prefix: [u8; 2],
-    /// What the nodes themselves have as the last octet among the addresses of their pods: probes come from there. Without it
-    /// they differ.
+    /// Last byte of each node's gateway address in its pod subnet, which is the source of kubelet
+    /// probes. If `None`, the byte varies by node.
     node: Option<u8>,
 }
 
 impl PodNetwork {
-    /// The same, where nodes have another last octet.
+    /// Sets the last byte of every node's gateway address.
     pub fn with_gateway(self, node: u8) -> Self {
         Self {
             node: Some(node),
@@ -50,7 +50,8 @@ impl PodNetwork {
         }
     }
 
-    /// The last octet of a node's own address: the first one with most network plugins, any with Cilium. Tests see both.
+    /// Returns the last byte of a node's gateway address. Most CNI plugins use 1, but Cilium may
+    /// use any value, so the default alternates to test both cases.
     fn octet(self, node: u8) -> u8 {
         let usual = if node.is_multiple_of(2) { 148 } else { 1 };
         self.node.unwrap_or(usual)
@@ -84,7 +85,7 @@ impl std::str::FromStr for PodNetwork {
             anyhow::bail!("`{text}`: a network of 16 bits is wanted, such as 192.168.0.0/16");
         };
         let prefix = [first, second];
-        // Addresses of the wire and of Services.
+        // Reject overlaps with the node network and the Service CIDR.
         ensure!(
             ![[10, 100], [10, 96]].contains(&prefix),
             "{text} is taken: the cluster itself uses 10.100.0.0/24 and {SERVICES}"
@@ -98,18 +99,18 @@ impl std::str::FromStr for PodNetwork {
 pub struct Node {
     /// Name of the node and of its machine.
     pub name: String,
-    /// Its port at the wire.
+    /// Name of the node's port on the `wire` bridge.
     pub port: String,
-    /// Its address on the wire.
+    /// The node's IP address on the `wire` bridge.
     pub address: Ipv4Addr,
-    /// Addresses of its pods.
+    /// The node's pod subnet.
     pub pods: String,
-    /// Its own one among them.
+    /// The node's own address in its pod subnet.
     pub gateway: Ipv4Addr,
 }
 
 impl Node {
-    /// The node with this number, counted from 1.
+    /// Returns the node with the given 1-based number.
     pub fn number(number: u8, pods: PodNetwork, like: Like) -> Self {
         let [first, second] = pods.prefix;
         let address = Ipv4Addr::new(10, 100, 0, 10 + number);
@@ -130,18 +131,18 @@ impl Node {
     }
 }
 
-/// Gives the control machine its bridge.
+/// Creates the `wire` bridge in the control plane machine.
 pub(crate) fn connect_control(control: &Machine) -> Result<()> {
     ip(control, "link set lo up")?;
     ip(control, &format!("link add {WIRE} type bridge"))?;
-    // Multicast is flooded as on a plain switch: nobody on this wire asks for memberships.
+    // Disable snooping so that multicast is flooded, because this network has no IGMP querier.
     let flood = format!("link set {WIRE} type bridge mcast_snooping 0");
     ip(control, &flood)?;
     ip(control, &format!("address add {CONTROL}/24 dev {WIRE}"))?;
     ip(control, &format!("link set {WIRE} up"))
 }
 
-/// Plugs a node into the wire, and routes its pods.
+/// Connects a node to the `wire` bridge and adds the routes between pod subnets.
 pub(crate) fn connect_node(
     control: &Machine,
     machine: &Machine,
@@ -163,7 +164,7 @@ pub(crate) fn connect_node(
     for Node { pods, address, .. } in all.iter().filter(|other| *other != node) {
         ip(machine, &format!("route add {pods} via {address}"))?;
     }
-    // Each network namespace has its own copy of these.
+    // These sysctls are per network namespace.
     run(machine.enter().args([
         "sh",
         "-c",
@@ -173,18 +174,19 @@ pub(crate) fn connect_node(
     Ok(())
 }
 
-/// Undoes [`connect_node`] at the wire.
+/// Removes the bridge port and route that [`connect_node`] added to the control plane machine.
 pub(crate) fn unplug_node(control: &Machine, node: &Node) -> Result<()> {
     ip(control, &format!("route delete {}", node.pods))?;
     ip(control, &format!("link delete {}", node.port))
 }
 
-/// What the kubelets give pods as `/etc/resolv.conf` of the node: there is no name service outside.
+/// Writes the node `resolv.conf` that kubelets pass to pods. The file is empty because there is no
+/// upstream DNS server.
 pub(crate) fn write_resolver(directory: &std::path::Path) -> Result<()> {
     fs::write(directory.join("resolv.conf"), "").context("cannot write resolv.conf")
 }
 
-/// Runs `ip` with the words of `arguments`.
+/// Runs `ip` with the space-separated `arguments` in the machine's network namespace.
 fn ip(machine: &Machine, arguments: &str) -> Result<()> {
     run(Command::new("nsenter")
         .args(["--net", "--target", &machine.init.pid.to_string(), "ip"])

@@ -98,7 +98,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
     )
 }
 
-/// The network of a node's pods: a bridge, or a link for each; addresses from the node's own range, no translation.
+/// The network of a node's pods: a bridge, or a link for each; addresses from the node's own range,
+/// no translation.
 fn network(node: &Node, like: Like) -> Value {
     let mut plugin = if like.is_in_cloud() {
         json!({"type": "ptp", "ipam": {"routes": [{"dst": "0.0.0.0/0"}]}})

@@ -75,8 +75,8 @@ impl Place {
         files::write(&file, serde_json::to_vec(description)?)
     }
 
-    /// Name of the cluster: the last part of its directory. Clusters with different names can run side
-    /// by side.
+    /// Name of the cluster: the last part of its directory. Clusters with different names can run
+    /// side by side.
     pub fn name(&self) -> String {
         self.state
             .file_name()

@@ -18,7 +18,8 @@ pub enum Versions {
     Oldest,
 }
 
-/// Returns the directory with the programs of the cluster at `place`, or of a default one if none runs.
+/// Returns the directory with the programs of the cluster at `place`, or of a default one if none
+/// runs.
 pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
     #[derive(Default, Deserialize)]
     struct Described {

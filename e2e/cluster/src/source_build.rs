@@ -1,8 +1,9 @@
 //! Builds Kubernetes, Helm and CoreDNS from one Go module, for machines without conda-forge.
 //!
-//! One module, because most of what the three are made of is the same: with versions of its own each would compile it again.
-//! The name of the cached directory is a hash of everything that decides what comes out: `go.mod`, `go.sum`, our source and
-//! the flags. Two builders at once are kept apart by a lock.
+//! One module, because most of what the three are made of is the same: with versions of its own
+//! each would compile it again. The name of the cached directory is a hash of everything that
+//! decides what comes out: `go.mod`, `go.sum`, our source and the flags. Two builders at once are
+//! kept apart by a lock.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -31,7 +32,8 @@ const REPORT: Duration = Duration::from_secs(20);
 /// What everything is built from.
 const SOURCES: &[&str] = &["go.mod", "go.sum", "coredns/main.go"];
 
-/// The packages that give the programs: those of the cluster itself, kubectl, names in the cluster, and what installs charts.
+/// The packages that give the programs: those of the cluster itself, kubectl, names in the cluster,
+/// and what installs charts.
 const PACKAGES: &[&str] = &[
     "k8s.io/kubernetes/cmd/kube-apiserver",
     "k8s.io/kubernetes/cmd/kube-controller-manager",
@@ -170,7 +172,8 @@ fn linker_flags() -> String {
             " -X {package}.gitVersion={KUBERNETES} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
         ));
     }
-    // Without these helm takes a cluster that it does not ask for an old one, and refuses our chart.
+    // Without these helm takes a cluster that it does not ask for an old one, and refuses our
+    // chart.
     for name in [
         "internal/version.kubeClientVersion",
         "pkg/chart/common.k8sVersion",
@@ -183,7 +186,7 @@ fn linker_flags() -> String {
     flags
 }
 
-/// Static programs whose octets do not depend on where they were built.
+/// Static programs whose bytes do not depend on where they were built.
 fn settings(command: &mut Command) -> &mut Command {
     command
         .current_dir(Place::source())

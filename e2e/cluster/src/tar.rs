@@ -1,4 +1,4 @@
-//! Archives whose octets depend on nothing but their content: entries in the order of their names,
+//! Archives whose bytes depend on nothing but their content: entries in the order of their names,
 //! every time zero, owner root (POSIX.1-1988 `ustar`).
 
 use std::collections::BTreeMap;

@@ -182,7 +182,8 @@ fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> 
     Ok(machine)
 }
 
-/// Cuts the power of a node, calls `meanwhile`, and starts the node again with what is on its disk. Returns when its kubelet runs.
+/// Cuts the power of a node, calls `meanwhile`, and starts the node again with what is on its disk.
+/// Returns when its kubelet runs.
 pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()> {
     let _lock = own_directory(place)?;
     let shape = Shape::read(place)?.context("no cluster runs")?;

@@ -1,7 +1,8 @@
 //! Volumes on demand: a directory per claim, on the node that the scheduler chose.
 //!
-//! Kubernetes has no such provisioner of its own that honours `fsGroup`. This one follows claims and
-//! volumes by watches of kubectl, makes `local` volumes, and removes them when their claims are gone.
+//! Kubernetes has no such provisioner of its own that honours `fsGroup`. This one follows claims
+//! and volumes by watches of kubectl, makes `local` volumes, and removes them when their claims are
+//! gone.
 
 use std::fs;
 use std::io::{self, BufReader};
@@ -26,11 +27,12 @@ const PROVISIONER: &str = "cluster.getvpn.dev/local";
 
 /// How long a watch that ended is left alone, and what could not be done.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often something is tried. A claim that got no volume would wait for ever: nothing tells of it again.
+/// How often something is tried. A claim that got no volume would wait for ever: nothing tells of
+/// it again.
 const TRIES: u32 = 20;
 
-/// Serves until it is killed.
-/// Errors: never: what goes wrong is written to the log and tried again with the next change or watch.
+/// Serves until it is killed. Errors: never: what goes wrong is written to the log and tried again
+/// with the next change or watch.
 pub fn serve(place: &Place) -> Result<()> {
     std::thread::scope(|scope| {
         scope.spawn(|| follow(place, "persistentvolumeclaims", look_after));
@@ -79,8 +81,8 @@ fn look_after(place: &Place, claim: &Value) -> Result<()> {
     }
 }
 
-/// The size that a claim with a volume wants instead of the one it has. The API server lets it ask only when its class
-/// allows that.
+/// The size that a claim with a volume wants instead of the one it has. The API server lets it ask
+/// only when its class allows that.
 fn larger(claim: &Value) -> Option<&str> {
     let size = claim["spec"]["resources"]["requests"]["storage"].as_str()?;
     let has = claim["status"]["capacity"]["storage"].as_str()?;

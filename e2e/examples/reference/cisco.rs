@@ -1,4 +1,4 @@
-//! The page for people who know GET VPN on Cisco routers.
+//! Generates the reference page that maps Cisco IOS GET VPN commands to getvpn commands.
 
 use std::fmt::Write as _;
 

@@ -1,10 +1,11 @@
-//! A page for each program: what it does, its commands, arguments and variables.
+//! Generates a reference page for each binary, with its description, subcommands, arguments and
+//! environment variables.
 
 use std::fmt::Write as _;
 
 use clap::{Arg, Command, CommandFactory};
 
-/// Our programs, by the name of their page.
+/// Returns the page name and clap definition of each binary.
 pub(crate) fn programs() -> Vec<(&'static str, Command)> {
     vec![
         ("gm-sidecar", gm_sidecar::cli::Cli::command()),
@@ -14,7 +15,7 @@ pub(crate) fn programs() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// The page of one program.
+/// Renders the reference page of one binary.
 pub(crate) fn page(mut command: Command) -> String {
     command.build();
     let mut text = String::from(
@@ -30,7 +31,7 @@ fn describe(text: &mut String, command: &Command, parents: &[&str], level: usize
     let heading = "#".repeat(level.min(4));
     let _ = writeln!(text, "{heading} `{}`\n", path.join(" "));
     if let Some(about) = command.get_long_about().or_else(|| command.get_about()) {
-        // The first paragraph has lost its full stop.
+        // clap strips the full stop from the first paragraph, so restore it.
         let about = about.to_string().replacen("\n\n", ". ", 1);
         let _ = writeln!(text, "{}\n", escaped(&about));
     }
@@ -56,7 +57,8 @@ fn describe(text: &mut String, command: &Command, parents: &[&str], level: usize
     }
 }
 
-/// Arguments that every command has are shown once, at the top.
+/// Returns whether to list `argument` under `command`. Global arguments are listed only at the top
+/// level.
 fn is_own(command: &Command, argument: &Arg, level: usize) -> bool {
     let id = argument.get_id().as_str();
     let everywhere = argument.is_global_set() || matches!(id, "help" | "version");

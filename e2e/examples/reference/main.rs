@@ -1,4 +1,5 @@
-//! Writes the pages of the reference that come from our programs: events, metrics and command lines.
+//! Generates the reference pages for events, metrics and command lines from their definitions in
+//! the code.
 
 mod cisco;
 mod command_line;
@@ -9,7 +10,7 @@ use std::fs;
 use std::path::Path;
 
 fn main() -> anyhow::Result<()> {
-    // The pages describe the release.
+    // Use the plain release version, because the pages document the release.
     runtime::version::set(Some(env!("CARGO_PKG_VERSION")), None);
     let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     fs::create_dir_all(&reference)?;

@@ -1,10 +1,11 @@
-//! The page of events: what each code means, what to do, and by which name people who know GET VPN look for it.
+//! Generates the events reference page: the meaning, recommended action and Cisco equivalent of
+//! each event code.
 
 use std::fmt::Write as _;
 
 use runtime::message::Message;
 
-/// What Cisco routers tell of and nothing here does, and why.
+/// Cisco messages that have no getvpn equivalent, each with the reason.
 const ABSENT: &[(&str, &str)] = &[
     (
         "`GDOI_ON_OFF`, `GM_CM_ATTACH`, `GM_CM_DETACH`, `UNREGISTERED_INTERFACE`",

@@ -1,4 +1,4 @@
-//! The page of metrics: what our programs publish when every figure has a value.
+//! Generates the metrics reference page from registries in which every metric has a value.
 
 use std::fmt::Write as _;
 

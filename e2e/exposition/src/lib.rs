@@ -1,5 +1,7 @@
-//! What our programs publish for Prometheus, with every figure present: for the reference, and to hold alerts and the
-//! dashboard to names that exist.
+//! Lists every Prometheus metric that the getvpn binaries export.
+//!
+//! Used to generate the metrics reference and to check that alerts and the dashboard refer only to
+//! existing metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,19 +17,19 @@ use runtime::exposition::Format;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metric {
-    /// `gauge`, `counter`, `histogram` or `info`.
+    /// The metric type: `gauge`, `counter`, `histogram` or `info`.
     pub kind: String,
     pub help: String,
-    /// Names of its labels.
+    /// The metric's label names.
     pub labels: BTreeSet<String>,
-    /// Names by which it can be asked for: several for a histogram.
+    /// Series names that can be used in queries. A histogram has several.
     pub series: BTreeSet<String>,
 }
 
-/// Figures by the name people look for: of a counter with `_total`, of a histogram without any ending.
+/// Metrics by name. Counter names include the `_total` suffix; histogram names have no suffix.
 pub type Metrics = BTreeMap<String, Metric>;
 
-/// What each program answers to a reader of the classic text format, by name.
+/// Returns the name of each binary and its metrics in the classic Prometheus text format.
 pub fn classic() -> Result<Vec<(&'static str, String)>> {
     let all = [
         ("keyserver", key_server_registry()),
@@ -39,7 +41,7 @@ pub fn classic() -> Result<Vec<(&'static str, String)>> {
         .collect()
 }
 
-/// The figures of a key server.
+/// Returns the metrics that a key server exports.
 pub fn key_server() -> Result<Metrics> {
     read(&key_server_registry())
 }
@@ -75,7 +77,7 @@ fn key_server_registry() -> Arc<Registry> {
     registry
 }
 
-/// The figures of a group member.
+/// Returns the metrics that a group member exports.
 pub fn member() -> Result<Metrics> {
     read(&member_registry())
 }
@@ -95,7 +97,7 @@ fn member_registry() -> Registry {
     gm_sidecar::metrics::registry(latest)
 }
 
-/// The figures of the operator.
+/// Returns the metrics that the operator exports.
 pub fn operator() -> Result<Metrics> {
     read(&operator_registry())
 }
@@ -119,7 +121,7 @@ fn read(registry: &Registry) -> Result<Metrics> {
     parse(&Format::OpenMetrics.write(registry)?)
 }
 
-/// Reads the OpenMetrics text format.
+/// Parses the OpenMetrics text format.
 fn parse(text: &str) -> Result<Metrics> {
     let mut found = Metrics::new();
     let mut current = String::new();
@@ -156,7 +158,7 @@ fn parse(text: &str) -> Result<Metrics> {
     Ok(found)
 }
 
-/// Name and names of labels of a sample.
+/// Parses a sample line into its series name and label names.
 fn sample(line: &str) -> (String, Vec<String>) {
     let Some((name, rest)) = line.split_once('{') else {
         let name = line.split(' ').next().unwrap_or_default();

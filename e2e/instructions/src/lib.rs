@@ -1,28 +1,29 @@
-//! Work whose cost is counted in instructions: the same number on a busy machine as on an idle one.
+//! Benchmarks measured in CPU instructions, so that results do not depend on machine load.
 //!
-//! `cargo xtask instructions` runs each [`Case`] under callgrind with two numbers of repetitions and
-//! divides the difference by what was done, so nothing of the preparation is in the figure. The cipher of
-//! the packet cases does nothing ([`packet_path::NoCipher`]): what is counted is our own work, the library's
-//! work depends on the processor that valgrind imitates.
+//! `cargo xtask instructions` runs each [`Case`] under callgrind with two iteration counts. It
+//! divides the difference by the units of work done, which cancels out the setup cost.
+//!
+//! The packet cases use a no-op cipher ([`packet_path::NoCipher`]) so that only getvpn's code is
+//! counted. The crypto library's cost depends on the CPU that valgrind emulates.
 
 pub mod messages;
 pub mod multicast_rekey;
 pub mod packet_path;
 
-/// Something that can be done again and again.
+/// A benchmark case that can be run for any number of iterations.
 pub struct Case {
-    /// Its name on the command line and in the table of figures.
+    /// The case name, used on the command line and in the results table.
     pub name: &'static str,
-    /// What the figure counts.
+    /// The unit of work for which instructions are reported, such as "packet".
     pub unit: &'static str,
-    /// How many units one call does.
+    /// The number of units of work in one iteration.
     pub units: u64,
-    /// Prepares, and answers what does it once.
+    /// A setup function that returns a closure running one iteration.
     pub prepare: fn() -> Box<dyn FnMut()>,
 }
 
 impl Case {
-    /// A case of which one call does one unit.
+    /// Creates a case that does one unit of work per iteration.
     fn single(name: &'static str, unit: &'static str, prepare: fn() -> Box<dyn FnMut()>) -> Self {
         Self {
             name,
@@ -33,7 +34,7 @@ impl Case {
     }
 }
 
-/// All cases, in the order of the table.
+/// Returns all benchmark cases in the order of the results table.
 pub fn cases() -> Vec<Case> {
     let mut cases = packet_path::cases();
     cases.extend(messages::cases());

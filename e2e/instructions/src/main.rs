@@ -1,5 +1,7 @@
-//! `instructions list` names the cases, `instructions CASE N` does one of them N times, `instructions time` times those
-//! of the packet path.
+//! Benchmark runner.
+//!
+//! `instructions list` lists the cases. `instructions CASE N` runs a case N times.
+//! `instructions time` measures the wall-clock time of the packet path cases.
 
 mod timing;
 

@@ -1,4 +1,4 @@
-//! G-IKEv2: reading a message, and a whole registration at both ends.
+//! G-IKEv2 benchmarks: message parsing and a complete registration on both member and key server.
 
 use std::collections::VecDeque;
 use std::hint::black_box;
@@ -30,7 +30,7 @@ const AUTH_KEY: [u8; 44] = [
 /// DER AlgorithmIdentifier of Ed25519.
 const ED25519: [u8; 7] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
-/// Octets that differ from call to call and are the same in every run.
+/// A deterministic pseudorandom generator that yields the same bytes in every run.
 pub(crate) struct Counted(pub(crate) u64);
 
 impl Entropy for Counted {
@@ -62,7 +62,7 @@ fn shared_key() -> Secret {
     Secret::from_slice(b"a key of the bench, thirty-two o")
 }
 
-/// A key server that knows the key of one member.
+/// Returns a responder configuration with the pre-shared key of one member.
 pub(crate) fn responder_config() -> responder::Config {
     let mut config = responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
     config.pre_shared_keys = Some(Box::new(OneKey {
@@ -72,7 +72,7 @@ pub(crate) fn responder_config() -> responder::Config {
     config
 }
 
-/// Policy of a group with a Rekey SA and so many data SAs.
+/// Builds a group policy with a Rekey SA and `data_sa_count` data SAs.
 fn policy(data: u32) -> GroupSecurityAssociation {
     let port = |address: [u8; 4]| TrafficSelector {
         protocol: 17,
@@ -134,7 +134,7 @@ fn grant() -> Grant {
     }
 }
 
-/// A member and a key server on no link: what one sends the other gets at once.
+/// A key server and its members, exchanging datagrams in memory without delay.
 struct World {
     now: Instant,
     entropy: Counted,
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// One registration; every datagram that the member sent.
+    /// Runs one registration and returns the datagrams that the member sent.
     fn register(&mut self) -> Vec<Vec<u8>> {
         self.members = self.members.wrapping_add(1);
         let address = SocketAddr::from(([10, 1, 0, self.members], 848));
@@ -174,7 +174,7 @@ impl World {
                 used_traffic_keys: Vec::new(),
             }),
         );
-        // The figures to hold were counted with it.
+        // Pin the PRF with which the baseline instruction counts were recorded.
         config.proposals = vec![IkeProposal {
             prf: Prf::HmacSha256,
             key_exchange: self.choice,
@@ -232,7 +232,7 @@ fn group_policy() -> Box<dyn FnMut()> {
     })
 }
 
-/// The cases of this file.
+/// Returns the G-IKEv2 parsing and registration cases.
 pub fn cases() -> Vec<Case> {
     let (case, both_ends) = (Case::single, "registration, both ends");
     vec![

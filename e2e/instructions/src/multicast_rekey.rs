@@ -1,5 +1,7 @@
-//! What the primary key server does for one group, and what it costs: a rekey by multicast, from the wish to the end of its
-//! delivery, must not depend on how many members hear it, and a registration not on how many other groups there are.
+//! Scaling benchmarks for the primary key server.
+//!
+//! The cost of a multicast rekey, from the request to the end of delivery, must not depend on the
+//! number of members. The cost of a registration must not depend on the number of other groups.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -31,10 +33,10 @@ const SIGNING_KEY: [u8; 48] = [
     0x9d, 0x61, 0xb1, 0x9d, 0xef, 0xfd, 0x5a, 0x60, 0xba, 0x84, 0x4a, 0xf4, 0x92, 0xec, 0x2c, 0xc4,
     0x44, 0x49, 0xc5, 0x69, 0x7b, 0x32, 0x69, 0x19, 0x70, 0x3b, 0xac, 0x03, 0x1c, 0xae, 0x7f, 0x60,
 ];
-/// Between two rekeys, so that nothing of one is left at the next.
+/// The simulated time between rekeys, long enough for each rekey to complete before the next.
 const PAUSE: Duration = Duration::from_secs(120);
 
-/// A key server that leads, with its log and nobody else.
+/// A primary key server with a simulated Raft log and no peers.
 struct Primary {
     server: KeyServer,
     now: Instant,
@@ -73,14 +75,14 @@ impl Primary {
         for number in 0..count {
             primary.register(number);
         }
-        // Until registrations are not kept any more to answer their repetitions.
+        // Advance time until the registrations cached for retransmitted requests have expired.
         primary.wait(Duration::from_secs(3_600));
         let group = primary.server.state().group(GROUP_ID).expect("the group");
         assert_eq!(group.current_members().count(), count as usize);
         primary
     }
 
-    /// Makes other groups, and waits until they have keys.
+    /// Creates `count` additional groups and advances time until they have keys.
     fn add_groups(&mut self, count: u32) {
         for number in 1..=count {
             self.put(GroupPolicy {
@@ -104,7 +106,7 @@ impl Primary {
         self.settle();
     }
 
-    /// A member registers; what follows from it is done, and looked for again.
+    /// Registers a member, processes the resulting work and polls the next timeout.
     fn admit(&mut self, number: u32) {
         self.register(number);
         self.settle();
@@ -138,7 +140,8 @@ impl Primary {
         });
     }
 
-    /// What the log does with a command, but for the disk and the other key servers.
+    /// Encodes, decodes and applies `command` as the Raft log would, without storage or
+    /// replication.
     fn commit(&mut self, command: &Command) {
         let octets = command.encode().expect("a command");
         let command = Command::decode(&octets).expect("a command");
@@ -180,7 +183,7 @@ impl Primary {
         }
     }
 
-    /// Lets time pass in steps that end every delivery.
+    /// Advances simulated time in steps, so that pending rekey deliveries complete.
     fn wait(&mut self, duration: Duration) {
         let end = self.now + duration;
         while self.now < end {
@@ -255,7 +258,7 @@ fn rekeys(members: u32) -> Box<dyn FnMut()> {
     Box::new(move || primary.rekey())
 }
 
-/// Registrations with one group beside so many others.
+/// Benchmarks registration with one group on a key server that has `other_groups` more groups.
 fn registrations(groups: u32) -> Box<dyn FnMut()> {
     let mut primary = Primary::new();
     primary.add_groups(groups);
@@ -263,7 +266,7 @@ fn registrations(groups: u32) -> Box<dyn FnMut()> {
     Box::new(move || primary.admit(numbers.next().unwrap_or_default()))
 }
 
-/// The cases of this file.
+/// Returns the key server scaling cases.
 pub fn cases() -> Vec<Case> {
     let case = Case::single;
     let (rekey, registration) = ("rekey, key server", "registration, key server");

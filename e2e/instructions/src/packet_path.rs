@@ -1,4 +1,5 @@
-//! The packet path between two members, without sockets: everything on, nothing on, and one feature at a time.
+//! Benchmarks the packet path between two members, without sockets. The cases enable all features,
+//! no features, or one feature at a time.
 
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,12 +26,12 @@ use crate::Case;
 const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 const DESTINATION: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
 const LINK_MTU: u16 = 1500;
-/// Payload octets of each segment of a train.
+/// The payload size of each segment in a GSO batch, in bytes.
 const SEGMENT: u16 = 1300;
-/// Segments of a train.
+/// The number of segments in a GSO batch.
 const TRAIN: u16 = 16;
 
-/// A cipher that leaves the text as it is and accepts every ICV.
+/// A no-op cipher that leaves the payload unchanged and accepts every ICV.
 pub struct NoCipher;
 
 impl PacketAead for NoCipher {
@@ -55,36 +56,37 @@ impl AeadProvider for NoCipher {
     }
 }
 
-/// What of the policy is in use.
+/// The policy features that a benchmark case enables.
 #[derive(Clone, Copy)]
 pub struct Features {
-    /// Rules before the one that matches.
+    /// The number of non-matching ACL rules before the matching rule.
     pub rules: u32,
-    /// Other SAs of the group.
+    /// The number of additional SAs in the group.
     pub other_associations: u8,
     pub anti_replay: AntiReplay,
 }
 
-/// Everything that a group may have: 100 rules, seven SAs, a window of pseudotime and a bitmap per sender.
+/// All features enabled: 100 rules, seven SAs, time-based anti-replay and a replay bitmap per
+/// sender.
 pub const ALL: Features = Features {
     rules: 100,
     other_associations: 6,
     anti_replay: AntiReplay::time(Duration::from_secs(5)),
 };
 
-/// One rule, one SA, no replay protection.
+/// The baseline configuration: one rule, one SA and no anti-replay.
 pub const BARE: Features = Features {
     rules: 0,
     other_associations: 0,
     anti_replay: AntiReplay::NONE,
 };
 
-/// [`BARE`] with so many rules before the one that matches.
+/// Returns [`BASELINE`] with `rules` non-matching rules before the matching rule.
 const fn with_rules(rules: u32) -> Features {
     Features { rules, ..BARE }
 }
 
-/// Protects what addresses from `first` to `last` send each other.
+/// Builds a rule that protects traffic between addresses in `first..=last`.
 fn rule(first: u32, last: u32) -> Rule {
     Rule {
         selector: Selector {
@@ -98,7 +100,7 @@ fn rule(first: u32, last: u32) -> Rule {
     }
 }
 
-/// So many rules for other networks, then one for all addresses.
+/// Builds `non_matching` rules for unrelated networks, followed by a catch-all rule.
 fn rules(others: u32) -> Vec<Rule> {
     (0..others)
         .map(|at| rule(0xac10_0000 + (at << 8), 0xac10_00ff + (at << 8)))
@@ -144,13 +146,13 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
     }
 }
 
-/// The keys and rules of the member with this Sender-ID.
+/// Installs the keys and rules for the member with Sender-ID `sender`.
 fn install(features: Features, sender: u32, now: Instant, ciphers: &dyn AeadProvider) -> Installed {
     let plane = plane(&features, sender, now);
     Installed::new(&plane, 1, LINK_MTU, &mut Registry::default(), ciphers).expect("sound")
 }
 
-/// Takes trains and keeps nothing.
+/// A carrier that discards all packets.
 struct Nowhere;
 
 impl Carrier for Nowhere {
@@ -162,7 +164,7 @@ impl Carrier for Nowhere {
     fn reply(&mut self, _: &[u8]) {}
 }
 
-/// Keeps the last train.
+/// A carrier that records the last GSO batch sent.
 struct Last {
     route: Option<Route>,
     octets: Vec<u8>,
@@ -181,7 +183,8 @@ impl Carrier for Last {
     fn reply(&mut self, _: &[u8]) {}
 }
 
-/// What one read of the TUN gives: a TCP super-packet of [`TRAIN`] segments, or a UDP datagram of 64 octets.
+/// Builds the result of one TUN read: a TCP GSO packet of [`SEGMENTS_PER_BATCH`] segments if `gso`
+/// is set, otherwise a 64-byte UDP datagram.
 fn read(train: bool) -> Vec<u8> {
     let payload = if train {
         usize::from(SEGMENT * TRAIN)
@@ -225,7 +228,8 @@ fn read(train: bool) -> Vec<u8> {
     read
 }
 
-/// The sending half of a member that reads `train` again and again from its TUN.
+/// Returns a closure that seals one TUN frame per call: a GSO batch if `gso` is set, otherwise a
+/// single datagram.
 pub fn sealing(
     features: Features,
     train: bool,
@@ -245,7 +249,8 @@ pub fn sealing(
     }
 }
 
-/// Both halves: what one member seals the other one opens. New packets each time, or replay would refuse them.
+/// Returns a closure that seals packets on one member and opens them on another. Each call seals
+/// new packets, because anti-replay would reject duplicates.
 pub fn passing(
     features: Features,
     train: bool,
@@ -292,7 +297,7 @@ fn flow(port: u16) -> Flow {
     }
 }
 
-/// The search of the whole access list, which only the first packet of a flow needs.
+/// Benchmarks a full ACL lookup, which only the first packet of a flow needs.
 fn search(others: u32) -> Box<dyn FnMut()> {
     let rules = rules(others);
     let list = AccessList::new([], [rules.as_slice()]);
@@ -305,7 +310,7 @@ fn sealing_trains(features: Features) -> Box<dyn FnMut()> {
     Box::new(sealing(features, true, &NoCipher))
 }
 
-/// A 64-octet datagram of a known flow.
+/// Benchmarks sealing a 64-byte datagram of a cached flow.
 fn sealing_64(features: Features) -> Box<dyn FnMut()> {
     Box::new(sealing(features, false, &NoCipher))
 }
@@ -324,7 +329,7 @@ fn replay() -> Box<dyn FnMut()> {
     })
 }
 
-/// The cases of this file.
+/// Returns the packet path cases.
 pub fn cases() -> Vec<Case> {
     let packet = |name, prepare| Case::single(name, "packet", prepare);
     let train = |name, prepare| Case {

@@ -1,18 +1,23 @@
-//! How long the cases of the packet path take, in nanoseconds: figures of this machine and this moment, to be read
-//! against each other. Nothing is held to them.
+//! Measures the wall-clock time of the packet path cases in nanoseconds.
+//!
+//! Results depend on the machine and its load, so they are comparable only within a run. No check
+//! enforces them.
 
 use std::time::{Duration, Instant};
 
 use instructions::{Case, packet_path};
 
-/// Each round times every case once, so that a slow drift of the machine hits all alike.
+/// The number of rounds. Each round times every case once, so that drift in machine speed affects
+/// all cases equally.
 const ROUNDS: usize = 100;
-/// How long a case runs in a round, at least: so short that some rounds are disturbed by nobody.
+/// The minimum run time of a case per round. It is short so that some rounds see no interference
+/// from other processes.
 const SLICE: Duration = Duration::from_millis(10);
-/// Calls between two looks at the clock, so many that the clock does not count.
+/// The number of iterations between clock reads, large enough to make the cost of reading the clock
+/// negligible.
 const CALLS: u64 = 100;
 
-/// A case that is ready, and what its packets took in each round.
+/// A prepared case and its nanoseconds per packet in each round.
 struct Timed {
     work: Box<dyn FnMut()>,
     case: Case,
@@ -68,12 +73,13 @@ fn row(case: &str, nanoseconds: &str, more: &str) -> String {
     format!("{case:<40} {nanoseconds:>13} {more:>14}")
 }
 
-/// The least one: other programs and a busy host only ever add to it.
+/// Returns the fastest round, because interference from other processes can only add time.
 fn least(rounds: &[f64]) -> f64 {
     rounds.iter().copied().fold(f64::INFINITY, f64::min)
 }
 
-/// The figure of the case that does the same as `name` with nothing on: `seal-train-bare` for `seal-train-...`.
+/// Returns the time of the baseline case for `name`, for example of `seal-train-bare` for
+/// `seal-train-...`.
 fn bare(figures: &[(&str, f64)], name: &str) -> Option<f64> {
     figures.iter().find_map(|&(other, nanoseconds)| {
         let kind = other.strip_suffix("bare")?;

@@ -1,4 +1,4 @@
-//! The packet path allocates nothing once it has seen a flow.
+//! Checks that the packet path does not allocate once a flow is cached.
 #![allow(unsafe_code, reason = "an allocator cannot be written without")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -20,22 +20,23 @@ fn count() {
     let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
 }
 
-// SAFETY: every call is handed on unchanged to the system's allocator.
+// SAFETY: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
-        // SAFETY: the caller's promises are those the system's allocator asks for.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract, which is all that the system
+        // allocator requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
-        // SAFETY: `place` came from `alloc` or `realloc` above.
+        // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
         unsafe { System.dealloc(place, layout) }
     }
 
     unsafe fn realloc(&self, place: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count();
-        // SAFETY: `place` came from `alloc` or `realloc` above.
+        // SAFETY: `ptr` was returned by this allocator's `alloc` or `realloc`.
         unsafe { System.realloc(place, layout, size) }
     }
 }
@@ -43,7 +44,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// The cipher that members use.
+/// AES-256-GCM from `ring`, the cipher that members use.
 struct Ring;
 
 struct Key(LessSafeKey);
@@ -91,7 +92,7 @@ impl PacketAead for Key {
     }
 }
 
-/// Allocations of a hundred calls after the first ten.
+/// Counts the allocations in 100 calls of `work`, after 10 warm-up calls.
 fn allocations(mut work: impl FnMut()) -> u64 {
     (0..10).for_each(|_| work());
     let before = ALLOCATIONS.get();

@@ -1,4 +1,4 @@
-//! Programs that the benchmark runs to their end within a time.
+//! Runs child processes to completion with a timeout.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use processes::run_while;
 use runtime::shutdown::Shutdown;
 
-/// Fails once the user wants the benchmark to end.
+/// Returns an error if the user has interrupted the benchmark.
 pub(super) fn go_on(shutdown: &Shutdown) -> Result<()> {
     if shutdown.requested() {
         bail!("interrupted");
@@ -15,7 +15,7 @@ pub(super) fn go_on(shutdown: &Shutdown) -> Result<()> {
     Ok(())
 }
 
-/// Runs a program to its end; answers what it wrote to its standard output.
+/// Runs `command` to completion and returns its stdout.
 pub(super) fn run(command: &mut Command, limit: Duration, shutdown: &Shutdown) -> Result<String> {
     let deadline = Instant::now() + limit;
     Ok(run_while(command, || {

@@ -1,4 +1,4 @@
-//! The processes of a peer's data path, their files and what they leave behind.
+//! Manages the daemon processes and temporary files of a third-party VPN.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,21 @@ use tempfile::TempDir;
 use super::End;
 use super::child::go_on;
 
-/// How long a daemon may take to do what is waited for.
+/// The maximum time to wait for a daemon to reach an expected state.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// Between two looks.
+/// The interval between attempts while waiting for a daemon.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Daemons that run until this is dropped.
+/// A set of daemons that are stopped on drop.
 pub(super) struct Daemons {
-    // Dropped from the top: the processes end before their files go.
+    // Fields drop in declaration order, so the processes stop before their files are removed.
     running: Vec<Daemon>,
     litter: Vec<PathBuf>,
     directory: TempDir,
 }
 
 impl Daemons {
-    /// None yet, and a directory for their files that only root may read.
+    /// Creates an empty set with a temporary directory for the daemons' files.
     pub(super) fn none() -> Result<Self> {
         Ok(Self {
             running: Vec::new(),
@@ -39,20 +39,21 @@ impl Daemons {
         self.directory.path()
     }
 
-    /// Writes a file into the directory; answers its path.
+    /// Writes a file to the temporary directory and returns its path.
     pub(super) fn write(&self, name: &str, content: &str) -> Result<PathBuf> {
         let path = self.directory.path().join(name);
         fs::write(&path, content).with_context(|| path.display().to_string())?;
         Ok(path)
     }
 
-    /// Removes a file of a daemon elsewhere: now, in case an earlier process left it, and at the end.
+    /// Removes a daemon's file outside the temporary directory, both now (in case an earlier run
+    /// left it) and on drop.
     pub(super) fn tidy(&mut self, file: PathBuf) {
         let _ = fs::remove_file(&file);
         self.litter.push(file);
     }
 
-    /// Starts a program at one end.
+    /// Starts a daemon in the network namespace of `endpoint`.
     pub(super) fn start(
         &mut self,
         end: &End,
@@ -67,8 +68,12 @@ impl Daemons {
         Ok(())
     }
 
-    /// Tries again and again until it works; fails early when a daemon ends.
-    /// Errors: After 15 s, with the last reason and the end of what the daemons said.
+    /// Retries `attempt` until it succeeds.
+    ///
+    /// # Errors
+    ///
+    /// Fails after 15 s or as soon as a daemon exits. The error includes the last failure and the
+    /// tail of the daemons' logs.
     pub(super) fn wait_for(
         &mut self,
         what: &str,

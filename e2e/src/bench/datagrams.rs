@@ -1,8 +1,9 @@
-//! UDP datagrams at a rate, or as fast as the sender can, and a count of those that arrive.
+//! UDP load generator: sends datagrams at a fixed or unlimited rate and counts how many arrive.
 //!
-//! The sender hands over eight datagrams in one call, as a program that cares for speed does, and paces these batches by
-//! the clock; the receiver takes up to 64 in one call out of a buffer that holds far more than a burst. Sockets are made
-//! by a thread that enters the namespace and ends; they stay there, and so do their datagrams.
+//! Like a performance-oriented application, the sender passes eight datagrams per `sendmmsg` call.
+//! It paces these batches by the clock. The receiver reads up to 64 datagrams per call from a
+//! socket buffer much larger than a burst. Each socket is created by a short-lived thread inside
+//! the network namespace and stays in that namespace.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -24,24 +25,26 @@ use super::{FAR, NEAR};
 
 /// UDP port of the receiver.
 const PORT: u16 = 9900;
-/// Octets of the receiver's buffer.
+/// The size of the socket receive buffer in bytes.
 const RECEIVE_BUFFER: usize = 16 << 20;
-/// Octets of the sender's buffer.
+/// The size of the socket send buffer in bytes.
 const SEND_BUFFER: usize = 4 << 20;
-/// Datagrams that the sender hands over at once below [`FAST`], and otherwise.
+/// The number of datagrams per `sendmmsg` call at rates below [`LARGE_BATCH_MIN_RATE`].
 const BATCH: usize = 8;
 const LARGE_BATCH: usize = 32;
-/// From this rate on the batches are large.
+/// The rate, in datagrams per second, at which the sender switches to large batches.
 const FAST: f64 = 400_000.0;
-/// Datagrams that the receiver takes at once, and the room for each.
+/// The maximum number of datagrams per `recvmmsg` call.
 const TAKE: usize = 64;
 const ROOM: usize = 2048;
-/// The sender sleeps only when there is more time than this, and wakes up this much too early: it spins for the rest.
+/// The time the sender busy-waits before a batch is due. It sleeps only through longer waits and
+/// wakes up this much early.
 const SPIN: Duration = Duration::from_micros(100);
-/// How often queues are looked at until nothing arrives any more, and how many times at most.
+/// The poll interval and maximum number of polls while waiting for queued datagrams to arrive.
 const DRAIN: (Duration, u32) = (Duration::from_millis(40), 20);
 
-/// Sends datagrams of `size` octets to each of `to` in turn for `time`, at `rate` a second or without pacing.
+/// Sends `size`-byte datagrams round-robin to `destinations` for `duration`, at `rate` per second
+/// or unpaced if `rate` is `None`.
 pub(super) fn send(
     to: &[Ipv4Addr],
     size: usize,
@@ -70,7 +73,8 @@ pub(super) fn send(
     })
 }
 
-/// The highest rate without loss, in datagrams a second, by at most `trials` trials of `time` after a flood.
+/// Finds the highest lossless rate in datagrams per second. Runs one unpaced trial, then up to
+/// `trials` paced trials of `duration` each.
 pub(super) fn without_loss(
     to: Ipv4Addr,
     size: usize,
@@ -86,7 +90,8 @@ pub(super) fn without_loss(
     Ok(search.found())
 }
 
-/// A UDP socket of a namespace on all its addresses; port 0 means any.
+/// Binds a UDP socket to the wildcard address in network namespace `name`. Port 0 selects an
+/// ephemeral port.
 pub(super) fn socket_in(name: &str, port: u16) -> Result<UdpSocket> {
     let bound = namespace::inside(name, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))))?;
     bound.with_context(|| format!("UDP port {port} in {name}"))
@@ -105,7 +110,7 @@ fn pace(
     };
     let payload = vec![0x5a; size];
     let slices = vec![[IoSlice::new(&payload)]; batch];
-    // A connected socket knows where to.
+    // With a single destination the socket is connected, so no address is passed.
     let place = |address: &Ipv4Addr| {
         let place = SocketAddrV4::new(*address, PORT);
         (to.len() > 1).then(|| SockaddrIn::from(place))
@@ -120,7 +125,7 @@ fn pace(
             return Ok((sent, elapsed));
         }
         if let Some(rate) = rate {
-            // When the last datagram of the next batch is due.
+            // Compute when the last datagram of the next batch is due.
             let due = Duration::from_secs_f64((sent + batch as u64) as f64 / rate);
             let early = due.saturating_sub(elapsed);
             if !early.is_zero() {
@@ -136,14 +141,16 @@ fn pace(
         let next = next.get(..batch).unwrap_or_default();
         match sendmmsg(socket, &mut headers, &slices, next, [], flags) {
             Ok(accepted) => sent += accepted.count() as u64,
-            // A full queue, or the ICMP error of an earlier datagram: these were not sent.
+            // The batch was not sent, because the queue is full or an earlier datagram caused an
+            // ICMP error. Retry.
             Err(Errno::ENOBUFS | Errno::EAGAIN | Errno::EINTR | Errno::ECONNREFUSED) => {}
             Err(error) => return Err(error).context("send"),
         }
     }
 }
 
-/// Calls `act` while a thread serves the far end, until that is told to stop.
+/// Runs `serve` on a background thread while `run_client` runs, then sets the stop flag and joins
+/// the thread.
 pub(super) fn beside<T>(
     name: &str,
     serve: impl FnOnce(&AtomicBool) -> Result<()> + Send,
@@ -159,7 +166,7 @@ pub(super) fn beside<T>(
     })
 }
 
-/// Waits until nothing arrives any more.
+/// Waits until the count of received datagrams stops increasing.
 fn drain(received: &AtomicU64) {
     for _ in 0..DRAIN.1 {
         let before = received.load(Ordering::Relaxed);
@@ -172,7 +179,7 @@ fn drain(received: &AtomicU64) {
 
 fn count(socket: &UdpSocket, received: &AtomicU64, stop: &AtomicBool) -> Result<()> {
     let mut room = Box::new([[0_u8; ROOM]; TAKE]);
-    // The kernel writes addresses back into these headers, so they must have room for one.
+    // The kernel writes source addresses into these headers, so they need space for an address.
     let mut headers = MultiHeaders::<SockaddrIn>::preallocate(TAKE, None);
     while !stop.load(Ordering::Relaxed) {
         let mut slices = room.each_mut().map(|room| [IoSliceMut::new(room)]);

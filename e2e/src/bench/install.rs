@@ -1,8 +1,8 @@
-//! The peers: which version of each is measured, and how it comes onto this machine.
+//! Versions and installation of the third-party VPNs used for comparison.
 //!
-//! What Debian has is installed by `apt-get`; the rest is built once from its pinned source by the registries' own
-//! clients, into a directory of the user's cache that carries the version in its name. Everything is said before it is
-//! done, and what is there already stays as it is.
+//! Debian packages are installed with `apt-get`. Other VPNs are built once from a pinned version
+//! with `go install` or `cargo install`, into a versioned directory in the user's cache. Each step
+//! is announced first, and existing installations are left unchanged.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use runtime::shutdown::Shutdown;
 use super::child::run;
 
 const WIREGUARD_MODULE: &str = "golang.zx2c4.com/wireguard";
-/// Version of wireguard-go: the newest of May 2025.
+/// The pinned wireguard-go version, the latest as of May 2025.
 const WIREGUARD_GO: &str = "v0.0.0-20250521234502-f333402bd9cb";
 /// Version of boringtun-cli.
 const BORINGTUN: &str = "0.7.1";
@@ -30,38 +30,38 @@ const STRONGSWAN: [&str; 4] = [
     "libstrongswan-standard-plugins",
     "libcharon-extra-plugins",
 ];
-/// How long a build or an installation may take.
+/// The timeout for building or installing a VPN.
 const LIMIT: Duration = Duration::from_secs(20 * 60);
-/// How long a program may take to tell its version.
+/// The timeout for a command that prints a version.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// Another VPN that runs in user space.
+/// A third-party userspace VPN to compare against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Peer {
-    /// WireGuard's own implementation in Go
+    /// The official Go implementation of WireGuard
     WireguardGo,
     /// Cloudflare's WireGuard in Rust
     Boringtun,
     /// Mullvad's WireGuard in Rust
     Gotatun,
-    /// Nebula, a mesh with certificates, in Go
+    /// Nebula, a certificate-based mesh VPN written in Go
     Nebula,
     /// OpenVPN without its kernel module
     Openvpn,
-    /// strongSwan with its ESP in user space
+    /// strongSwan with userspace ESP
     Strongswan,
 }
 
-/// A peer that is there.
+/// An installed third-party VPN.
 #[derive(Debug, Clone)]
 pub struct Installed {
     pub program: PathBuf,
-    /// Its version, and where it came from.
+    /// The version and the package it was installed from.
     pub version: String,
 }
 
 impl Peer {
-    /// Its name in tables and in the JSON.
+    /// Returns the name used in tables and in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
             Self::WireguardGo => "wireguard-go",
@@ -73,7 +73,7 @@ impl Peer {
         }
     }
 
-    /// Installs what is missing; says what before.
+    /// Installs the VPN if it is missing, announcing each step on stderr.
     pub fn install(self, shutdown: &Shutdown) -> Result<Installed> {
         if matches!(self, Self::WireguardGo | Self::Boringtun | Self::Gotatun) {
             debian(&["wireguard-tools"], shutdown)?;
@@ -89,7 +89,7 @@ impl Peer {
     }
 }
 
-/// A program of Debian that has the name of the first of these packages.
+/// Installs Debian `packages` and locates the binary named after the first package.
 fn packaged(packages: &[&str], shutdown: &Shutdown) -> Result<Installed> {
     debian(packages, shutdown)?;
     let name = packages[0];
@@ -102,7 +102,7 @@ fn packaged(packages: &[&str], shutdown: &Shutdown) -> Result<Installed> {
     })
 }
 
-/// Installs those of these packages that are not there.
+/// Installs any of the Debian `packages` that are missing.
 fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
     let missing: Vec<&str> = packages
         .iter()
@@ -126,7 +126,7 @@ fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
     apt(&arguments).map(drop)
 }
 
-/// The version of an installed package.
+/// Returns the version of an installed Debian package.
 fn package_version(package: &str, shutdown: &Shutdown) -> Result<String> {
     let mut command = Command::new("dpkg-query");
     command.args(["-W", "-f", "${db:Status-Status} ${Version}", package]);
@@ -177,7 +177,7 @@ fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Resu
             .arg("--root")
             .arg(&directory)
             .arg(name)
-            // Nothing of this goes into the workspace's own directory of built things.
+            // Keep the build artifacts out of the workspace's target directory.
             .env_remove("CARGO_TARGET_DIR");
         run(&mut command, LIMIT, shutdown)?;
     }
@@ -194,7 +194,7 @@ fn present(file: PathBuf) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// A directory of the cache.
+/// Returns the path of the benchmark cache directory `name`.
 fn place(name: &str) -> Result<PathBuf> {
     Ok(Place::from_environment()?.cache.join("bench").join(name))
 }

@@ -1,7 +1,9 @@
-//! strongSwan with its ESP in user space (kernel-libipsec): AES-256-GCM in UDP, authenticated by a pre-shared key.
+//! Sets up strongSwan with userspace ESP (kernel-libipsec): AES-256-GCM over UDP, authenticated
+//! with a pre-shared key.
 //!
-//! strongSwan's own documentation says that this data path is not for much traffic. It is here because it is the other
-//! ESP in user space; what strongSwan is for, the kernel's IPsec, is not compared.
+//! strongSwan's documentation does not recommend this data path for heavy traffic. It is included
+//! because, like getvpn, it implements ESP in userspace. Kernel IPsec, strongSwan's normal data
+//! path, is not benchmarked.
 
 use std::fs;
 use std::path::Path;
@@ -16,16 +18,16 @@ use super::daemons::Daemons;
 use super::link::ip;
 use super::{ENDS, End, NEAR};
 
-/// How long `swanctl` may take.
+/// The timeout for a `swanctl` command.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// Brings a tunnel up between both ends.
+/// Sets up a strongSwan tunnel between the two endpoints.
 pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
     let mut daemons = Daemons::none()?;
     let directory = daemons.directory().to_owned();
     for (end, other) in ENDS {
         let letter = end.letter;
-        // Each charon takes /run for its own.
+        // Give each charon a private /run, because it assumes exclusive use of that directory.
         let run_directory = directory.join(format!("{letter}.run"));
         fs::create_dir(&run_directory)?;
         let settings = daemons.write(&format!("{letter}.conf"), &settings(end, &directory))?;
@@ -67,7 +69,7 @@ fn socket(end: &End, directory: &Path) -> String {
     format!("unix://{}/{}.vici", directory.display(), end.letter)
 }
 
-/// The plugin of the data path has to come before the one for the kernel.
+/// Renders `strongswan.conf`. The kernel-libipsec plugin must be loaded before kernel-netlink.
 fn settings(end: &End, directory: &Path) -> String {
     let socket = socket(end, directory);
     format!(

@@ -1,4 +1,4 @@
-//! The two namespaces and the veth pair between them.
+//! Creates and removes the two benchmark network namespaces and their veth pair.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use testbed::namespace;
 use super::child::run;
 use super::{ENDS, FAR, MANY, NEAR, WIRE};
 
-/// Only one benchmark at a time may use the namespaces.
+/// The lock file that prevents concurrent benchmarks from sharing the namespaces.
 const LOCK: &str = "/run/getvpn-bench.lock";
-/// How long `ip` may take.
+/// The timeout for an `ip` command.
 const LIMIT: Duration = Duration::from_secs(10);
-/// How long what was left behind may take to end.
+/// The time that leftover processes get between SIGTERM and SIGKILL.
 const GOODBYE: Duration = Duration::from_secs(5);
 
-/// The right to use the namespaces, until it is dropped.
+/// An exclusive lock on the benchmark namespaces, released on drop.
 pub(super) struct Turn(#[expect(dead_code, reason = "held, not read")] Flock<File>);
 
 impl Turn {
-    /// Takes it, and removes what a benchmark that was killed has left behind.
+    /// Acquires the lock and removes any namespaces and processes left by a killed benchmark.
     pub(super) fn take() -> Result<Self> {
         let file = File::create(LOCK).context(LOCK)?;
         let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
@@ -35,11 +35,12 @@ impl Turn {
     }
 }
 
-/// The namespaces with their link; removed when it is dropped.
+/// The two namespaces and their veth pair, removed on drop.
 pub(super) struct Link;
 
 impl Link {
-    /// Makes both namespaces and joins them: MTU 1500, the offloads as the kernel sets them.
+    /// Creates both namespaces and joins them with a veth pair that has MTU 1500 and the kernel's
+    /// default offloads.
     pub(super) fn lay(shutdown: &Shutdown) -> Result<Self> {
         let link = Self;
         let names = ENDS.map(|(end, _)| end.namespace.to_owned());
@@ -70,15 +71,17 @@ impl Drop for Link {
     }
 }
 
-/// Runs `ip` for a namespace with the words of `arguments`.
+/// Runs `ip` in `namespace` with the space-separated `arguments`.
 pub(super) fn ip(namespace: &str, arguments: &str, shutdown: &Shutdown) -> Result<()> {
     let mut command = std::process::Command::new("ip");
     command.args(["-n", namespace]).args(arguments.split(' '));
     run(&mut command, LIMIT, shutdown).map(drop)
 }
 
-/// Removes the namespaces and ends what still runs in them. They are made for the benchmark, and whoever calls this
-/// holds the [`Turn`]: nothing of anybody else runs there.
+/// Kills the processes in the benchmark namespaces and deletes the namespaces.
+///
+/// No unrelated process is affected: only the benchmark uses these namespaces, and the caller holds
+/// the [`BenchLock`].
 fn sweep() {
     let mut names = ENDS.map(|(end, _)| end.namespace.to_owned()).to_vec();
     names.push(format!("{}-ks", NEAR.namespace));

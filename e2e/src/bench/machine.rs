@@ -1,4 +1,4 @@
-//! On what was measured, and with which versions.
+//! Records the hardware and software versions of a benchmark run.
 
 use std::fs;
 use std::path::Path;
@@ -10,30 +10,31 @@ use runtime::shutdown::Shutdown;
 
 use super::child::run;
 
-/// How long a program may take to answer.
+/// The timeout for a command that prints system information.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// What a reader has to know to judge the figures.
+/// The hardware and software environment needed to interpret benchmark results.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// When the run began: UTC, RFC 3339.
+    /// The start time of the run in RFC 3339 format (UTC).
     pub date: String,
-    /// Commit of our programs; with `-dirty` when the sources differ from it.
+    /// The getvpn Git commit, with `-dirty` appended if there are uncommitted changes.
     pub commit: String,
-    /// Model of the processor.
+    /// The CPU model name.
     pub processor: String,
-    /// Processors that this program may use.
+    /// The number of CPUs available to this process.
     pub processors: usize,
     /// Name and version of the kernel.
     pub kernel: String,
     /// Version of `iperf3`.
     pub iperf3: String,
-    /// The compiler of our programs.
+    /// The version of the Rust compiler used for the getvpn binaries.
     pub rustc: String,
 }
 
 impl Machine {
-    /// This machine, now. What cannot be told is `unknown`.
+    /// Collects information about this machine. Values that cannot be determined are set to
+    /// `unknown`.
     pub fn of_now(shutdown: &Shutdown) -> Result<Self> {
         super::child::go_on(shutdown)?;
         let told = |program: &str, arguments: &str| {
@@ -57,7 +58,7 @@ impl Machine {
     }
 }
 
-/// The processor's name in `/proc/cpuinfo`.
+/// Extracts the CPU model name from the contents of `/proc/cpuinfo`.
 fn model(information: &str) -> Option<String> {
     information.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;

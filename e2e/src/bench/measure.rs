@@ -1,8 +1,9 @@
-//! What is measured: loads, the figures that each gives, and the record of one sample.
+//! Definitions of the benchmark's loads, metrics and samples.
 
 use std::time::Duration;
 
-/// Octets of UDP payload of the small and the large datagram. The large one fits into every tunnel's MTU.
+/// UDP payload sizes of the small and large test datagrams, in bytes. The large size fits every
+/// tunnel's MTU.
 pub(super) const SMALL: usize = 64;
 pub(super) const LARGE: usize = 1344;
 
@@ -11,45 +12,45 @@ const PACKETS: &str = "packets/s";
 const PROCESSOR: &str = "s per Gbit";
 const MEMORY: &str = "MiB";
 
-/// A figure of a data path.
+/// A metric measured for each data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Measure {
     /// Throughput of one TCP stream.
     TcpOne,
-    /// Of four streams together.
+    /// Combined throughput of four TCP streams.
     TcpFour,
-    /// Of eight streams together.
+    /// Combined throughput of eight TCP streams.
     TcpEight,
-    /// Of one stream in each direction at once, both together.
+    /// Combined throughput of two simultaneous TCP streams, one in each direction.
     TcpBoth,
-    /// Processor time of the data path's processes while one stream runs.
+    /// CPU time of the data path's processes with one TCP stream.
     ProcessorOne,
-    /// While four streams run.
+    /// CPU time of the data path's processes with four TCP streams.
     ProcessorFour,
-    /// Highest rate of small datagrams of which at most 0.5 % are lost.
+    /// Highest rate of small datagrams with at most 0.5 % loss.
     SmallWithoutLoss,
-    /// The same of large ones.
+    /// Highest rate of large datagrams with at most 0.5 % loss.
     LargeWithoutLoss,
-    /// Small datagrams received while the sender sends as fast as it can.
+    /// Receive rate during an unpaced flood of small datagrams.
     Flood,
-    /// The same to a thousand destinations in turn.
+    /// Receive rate during a flood of small datagrams sent round-robin to 1,000 destinations.
     FloodToMany,
-    /// Median time of a small datagram there and back on an idle path.
+    /// Median round-trip time of a small datagram on an idle path.
     RoundTrip,
-    /// The time that 99 of 100 do not exceed.
+    /// 99th percentile round-trip time on an idle path.
     RoundTripSlow,
-    /// Median time of a small datagram there and back beside one TCP stream.
+    /// Median round-trip time of a small datagram while one TCP stream is running.
     RoundTripLoaded,
-    /// The time that 99 of 100 do not exceed beside one TCP stream.
+    /// 99th percentile round-trip time while one TCP stream is running.
     RoundTripLoadedSlow,
-    /// Resident memory of one end's processes that carry no traffic yet.
+    /// Resident memory of one endpoint's processes before any load is applied.
     Memory,
-    /// From the start of an end's process, whose other end runs, to its first packet.
+    /// Time from starting an endpoint's process to its first packet, with the peer already running.
     FirstPacket,
 }
 
 impl Measure {
-    /// All, in the order of the table.
+    /// All metrics, in the order of the results table.
     pub const ALL: [Self; 16] = [
         Self::TcpOne,
         Self::TcpFour,
@@ -69,7 +70,7 @@ impl Measure {
         Self::FirstPacket,
     ];
 
-    /// Name in the JSON.
+    /// Returns the metric's key in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
             Self::TcpOne => "tcpOneStream",
@@ -91,7 +92,7 @@ impl Measure {
         }
     }
 
-    /// What a reader calls it.
+    /// Returns the metric's human-readable title.
     pub fn title(self) -> &'static str {
         match self {
             Self::TcpOne => "TCP, one stream",
@@ -130,7 +131,7 @@ impl Measure {
         matches!(self.unit(), GIGABITS | PACKETS)
     }
 
-    /// A value as a reader wants it, without the unit.
+    /// Formats a value of this metric for display, without the unit.
     pub fn shown(self, value: f64) -> String {
         match self.unit() {
             GIGABITS => format!("{value:.2}"),
@@ -142,7 +143,8 @@ impl Measure {
     }
 }
 
-/// A whole number with a comma before every third digit, rounded to hundreds: the rates are no finer than that.
+/// Formats a packet rate with thousands separators, rounded to the nearest hundred to match the
+/// measurement's precision.
 fn thousands(value: f64) -> String {
     let rounded = (value / 100.0).round() * 100.0;
     let digits = format!("{rounded:.0}");
@@ -156,29 +158,29 @@ fn thousands(value: f64) -> String {
     shown
 }
 
-/// One way to load a data path.
+/// A traffic pattern applied to a data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
-    /// Nothing: what the data path is like before the first load.
+    /// No traffic. Measures the data path before any load is applied.
     Idle,
-    /// One datagram at a time, there and back.
+    /// UDP echo requests, one at a time.
     RoundTrip,
-    /// The same beside one TCP stream.
+    /// UDP echo requests, one at a time, while one TCP stream is running.
     RoundTripLoaded,
-    /// TCP with this many streams.
+    /// The given number of parallel TCP streams.
     Tcp(u8),
     /// TCP in both directions at once.
     TcpBoth,
-    /// The highest rate without loss of datagrams with this payload, in octets.
+    /// A search for the highest lossless UDP rate at the given payload size in bytes.
     WithoutLoss(usize),
-    /// Small datagrams as fast as the sender can.
+    /// Small datagrams sent as fast as possible.
     Flood,
-    /// The same to a thousand destinations in turn.
+    /// Small datagrams sent as fast as possible, round-robin to 1,000 destinations.
     FloodToMany,
 }
 
 impl Load {
-    /// All, in the order in which a data path gets them.
+    /// All loads, in the order in which they are applied.
     pub const ALL: [Self; 11] = [
         Self::Idle,
         Self::RoundTrip,
@@ -193,7 +195,7 @@ impl Load {
         Self::WithoutLoss(SMALL),
     ];
 
-    /// What a reader calls it.
+    /// Returns the load's human-readable title.
     pub fn title(self) -> String {
         match self {
             Self::Idle => "idle".to_owned(),
@@ -208,36 +210,39 @@ impl Load {
     }
 }
 
-/// What one load of one data path gave in one round.
+/// The results of one load on one data path in one round.
 #[derive(Debug, Clone)]
 pub struct Sample {
     pub load: Load,
     pub values: Vec<(Measure, f64)>,
-    /// Share of all processors that programs of others took meanwhile: 0 to 1.
+    /// The fraction of total CPU capacity, from 0 to 1, that unrelated processes used during the
+    /// sample.
     pub others: f64,
-    /// Whether this is the second try, because others took too much during the first one.
+    /// Whether this sample is a retry, because background CPU usage was too high during the first
+    /// attempt.
     pub repeated: bool,
 }
 
-/// How long the loads last.
+/// The durations and iteration counts of the loads.
 #[derive(Debug, Clone)]
 pub struct Effort {
-    /// Seconds of each TCP load.
+    /// The duration of each TCP load in seconds.
     pub stream_seconds: u8,
-    /// Length of one trial of the search for a rate.
+    /// The duration of each trial in the lossless rate search.
     pub trial: Duration,
-    /// Most trials of a search.
+    /// The maximum number of trials in a lossless rate search.
     pub trials: u32,
-    /// Length of a flood.
+    /// The duration of a UDP flood.
     pub flood: Duration,
-    /// Round trips that count.
+    /// The number of round trips to measure, excluding warm-up.
     pub round_trips: usize,
-    /// How long a quiet machine is waited for before a sample; zero: take it as it is, and repeat nothing.
+    /// The maximum wait for the machine to become idle before a sample. Zero disables both the wait
+    /// and retries of noisy samples.
     pub quiet: Duration,
 }
 
 impl Effort {
-    /// For figures that count.
+    /// Returns the settings for publishable results.
     pub fn full() -> Self {
         Self {
             stream_seconds: 4,
@@ -249,7 +254,7 @@ impl Effort {
         }
     }
 
-    /// For a look whether everything works.
+    /// Returns the settings for a quick smoke test.
     pub fn quick() -> Self {
         Self {
             stream_seconds: 1,

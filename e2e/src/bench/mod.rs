@@ -1,12 +1,12 @@
-//! How fast the data path is, next to other VPNs on the same machine. The program is `getvpn-bench`.
+//! The `getvpn-bench` benchmark, which compares the data path with other VPNs on the same machine.
 //!
-//! Two network namespaces are joined by one veth pair. A *data path* is brought up between them, every *load* is put
-//! on it, it is torn down, and the next one follows; after the last one the next round begins, so that slow drift of
-//! the machine hits all of them alike. Both ends, and what makes the load, share this machine's processors: the figures
-//! compare data paths on one machine and are no limits of a product.
+//! Two network namespaces are joined by a veth pair. In each round, every *data path* is set up
+//! between them, measured under every *load* and torn down. This interleaving makes drift in
+//! machine speed affect all data paths equally. Both endpoints and the load generator share this
+//! machine's CPUs, so the results are a comparison and do not show any product's limits.
 //!
-//! Nothing here limits what a product may do to be fast, and nothing is tuned for one of them: every data path is
-//! started with the options that its own documentation gives, and with an AEAD of 256-bit keys.
+//! No product is restricted or specially tuned. Every data path runs with the options from its own
+//! documentation and an AEAD with 256-bit keys.
 
 mod child;
 mod daemons;
@@ -36,38 +36,38 @@ pub use self::tunnel::DataPath;
 
 use std::net::Ipv4Addr;
 
-/// One of the two ends between which is measured.
+/// One of the two benchmark endpoints.
 #[derive(Debug)]
 struct End {
-    /// Letter in names of files and devices.
+    /// The letter that identifies this endpoint in file and device names.
     letter: &'static str,
     namespace: &'static str,
-    /// Its address on the veth pair.
+    /// The endpoint's address on the veth pair.
     outer: Ipv4Addr,
-    /// Its address in the tunnel of a data path that gives out addresses.
+    /// The endpoint's tunnel address, for data paths that assign overlay addresses.
     inner: Ipv4Addr,
 }
 
-/// Where all loads start.
+/// The endpoint that generates the load.
 const NEAR: End = End {
     letter: "a",
     namespace: "getvpn-bench-a",
     outer: Ipv4Addr::new(10, 201, 0, 1),
     inner: Ipv4Addr::new(10, 209, 0, 1),
 };
-/// Where they arrive.
+/// The endpoint that receives the load.
 const FAR: End = End {
     letter: "b",
     namespace: "getvpn-bench-b",
     outer: Ipv4Addr::new(10, 201, 0, 2),
     inner: Ipv4Addr::new(10, 209, 0, 2),
 };
-/// Each end with the one it speaks to.
+/// Each endpoint paired with its peer.
 const ENDS: [(&End, &End); 2] = [(&NEAR, &FAR), (&FAR, &NEAR)];
-/// A network of which the far end has every address: as many destinations as a large group has members. Data paths that give out
-/// addresses do not reach it.
+/// A subnet whose addresses are all local to the server endpoint, simulating the destinations in a
+/// large group. Data paths that assign overlay addresses cannot reach it.
 const MANY: &str = "10.201.4.0/22";
-/// How many of them are used.
+/// The number of destination addresses used from `FAN_OUT_SUBNET`.
 const DESTINATIONS: u32 = 1000;
-/// The veth pair's device at each end.
+/// The name of the veth device at each endpoint.
 const WIRE: &str = "wire";

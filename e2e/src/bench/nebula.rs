@@ -1,4 +1,4 @@
-//! Nebula: certificates of its own authority, AES-256-GCM in UDP.
+//! Sets up Nebula with certificates from its own CA and AES-256-GCM over UDP.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,12 +11,12 @@ use super::child::run;
 use super::daemons::Daemons;
 use super::{ENDS, End};
 
-/// UDP port of both ends.
+/// The UDP port on which both endpoints listen.
 const PORT: u16 = 4242;
-/// How long a certificate may take.
+/// The timeout for generating a certificate.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Brings a tunnel up between both ends.
+/// Sets up a Nebula tunnel between the two endpoints.
 pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
     let mut daemons = Daemons::none()?;
     let directory = daemons.directory().to_owned();

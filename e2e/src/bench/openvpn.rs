@@ -1,4 +1,5 @@
-//! OpenVPN: TLS with pinned certificates, AES-256-GCM in UDP, without the kernel's data channel.
+//! Sets up OpenVPN with pinned TLS certificates and AES-256-GCM over UDP, without kernel data
+//! channel offload (DCO).
 
 use std::path::Path;
 use std::process::Command;
@@ -11,10 +12,10 @@ use super::ENDS;
 use super::child::run;
 use super::daemons::Daemons;
 
-/// How long a certificate may take.
+/// The timeout for an `openssl` command.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Brings a tunnel up between both ends.
+/// Sets up an OpenVPN tunnel between the two endpoints.
 pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
     let mut daemons = Daemons::none()?;
     let directory = daemons.directory().to_owned();

@@ -1,4 +1,4 @@
-//! The plot of a run: one panel for each figure, one bar for each data path, in one SVG.
+//! Renders benchmark results as an SVG with one panel per metric and one bar per data path.
 
 use std::fmt::Write as _;
 
@@ -7,18 +7,18 @@ use super::measure::Measure;
 use super::rounds::{Rounds, Spread};
 use super::tunnel::DataPath;
 
-/// Panels side by side.
+/// The number of panels per row.
 const COLUMNS: usize = 2;
-/// Width of a panel, of the names left of its bars, and of the room for values right of them.
+/// Widths of a panel, of the labels left of its bars, and of the values right of its bars.
 const WIDTH: f64 = 520.0;
 const NAMES: f64 = 118.0;
 const VALUES: f64 = 78.0;
 /// Height of a panel's title, and of a bar with the gap below it.
 const TITLE: f64 = 34.0;
 const BAR: f64 = 22.0;
-/// Around and between panels.
+/// The spacing around and between panels.
 const GAP: f64 = 26.0;
-/// Height of the head of the plot with title and legend.
+/// The height of the plot's header, which holds the title and legend.
 const HEAD: f64 = 92.0;
 
 const OURS: &str = "#1f6fb2";
@@ -60,7 +60,7 @@ pub fn svg(machine: &Machine, rounds: &Rounds) -> String {
     text
 }
 
-/// Title, machine and legend.
+/// Draws the title, machine description and legend.
 fn head(text: &mut String, machine: &Machine, rounds: &Rounds) {
     let day = machine.date.split('T').next().unwrap_or_default();
     let number = rounds.all.iter().map(|round| round.number).max();
@@ -98,7 +98,7 @@ fn head(text: &mut String, machine: &Machine, rounds: &Rounds) {
     );
 }
 
-/// One panel, with its upper left corner at the origin.
+/// Draws the panel for one metric with its top left corner at the origin.
 fn draw(text: &mut String, measure: Measure, paths: &[DataPath], rounds: &Rounds) {
     let better = if measure.more_is_better() {
         "more is better"
@@ -207,7 +207,7 @@ mod self_tests {
         }
     }
 
-    /// Tags that are open at the end, outermost first; panics where one is closed that is not open.
+    /// Returns the tags that are never closed, outermost first. Panics on a mismatched closing tag.
     fn open(text: &str) -> Vec<String> {
         let mut open: Vec<String> = Vec::new();
         for part in text.split('<').skip(1) {
@@ -230,7 +230,8 @@ mod self_tests {
         let text = svg(&machine(), &rounds);
         assert_eq!(open(&text), Vec::<String>::new());
         assert!(text.contains("A &lt;Processor&gt; &amp; more"));
-        // Two figures, two data paths, and the legend's three squares on a white ground.
+        // Expect four bars (two metrics for two data paths), three legend squares and the
+        // background.
         assert_eq!(text.matches("<rect").count(), 4 + 3 + 1);
         for name in ["getvpn", "wireguard-go"] {
             assert!(text.matches(&format!(">{name}</text>")).count() >= 2);

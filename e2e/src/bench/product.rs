@@ -1,4 +1,4 @@
-//! Our own data path: `e2e/bench/product-up.sh` brings two members and their key server up.
+//! Sets up the getvpn data path. `e2e/bench/product-up.sh` starts two members and their key server.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -11,29 +11,32 @@ use runtime::shutdown::Shutdown;
 use super::child::run;
 use super::{FAR, NEAR, WIRE, round_trip};
 
-/// How long the script may take: it waits for each step itself, for up to 20 s.
+/// The timeout for `product-up.sh`, which itself waits up to 20 s for each step.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Two members and their key server, until this is dropped.
+/// Two running members and their key server, stopped on drop.
 pub(super) struct Members {
-    /// The far member's address.
+    /// The address of the member at the server endpoint.
     pub(super) destination: Ipv4Addr,
-    /// The members' processes; the key server's carries no traffic.
+    /// The PIDs of the members. The key server is excluded because it carries no traffic.
     pub(super) ids: Vec<u32>,
-    /// From the start of a member's process until its first datagram was answered.
+    /// The time from starting a member process until its first datagram was echoed.
     pub(super) first_packet: Option<Duration>,
 }
 
 impl Members {
-    /// Brings them up, from the programs in this directory. `encapsulation` is a word of the group's policy, `Udp` or `Raw`;
-    /// `queues` are those of each member's packet path.
+    /// Starts the members and the key server from the binaries in `bin_dir`.
+    ///
+    /// `encapsulation` is the group policy value `Udp` or `Raw`. `queues` is the number of packet
+    /// queues per member.
     pub(super) fn up(
         programs: &Path,
         encapsulation: &str,
         queues: u8,
         shutdown: &Shutdown,
     ) -> Result<Self> {
-        // Made first: whatever happens from here on, `down` runs.
+        // Construct `Self` first so that `Drop` runs the script's `down` action on any later
+        // failure.
         let mut members = Self {
             destination: FAR.outer,
             ids: Vec::new(),
@@ -54,8 +57,8 @@ impl Members {
         Ok(members)
     }
 
-    /// Kills the near member and starts it again, to see how long a start takes: a member keeps no keys, so it has to
-    /// register before it can send.
+    /// Kills and restarts the client member to measure its startup time. This includes
+    /// registration, because members do not persist keys.
     fn restart(&mut self, programs: &Path, shutdown: &Shutdown) -> Result<()> {
         let mut command = script("restart");
         let told = run(command.env("GETVPN_BIN_DIR", programs), LIMIT, shutdown)?;
@@ -73,7 +76,7 @@ impl Members {
 
 impl Drop for Members {
     fn drop(&mut self) {
-        // Also when the user wants to end: this is how it ends.
+        // Use a shutdown signal that never fires, because cleanup must also run after an interrupt.
         let (_trigger, never) = Shutdown::manual();
         if let Err(error) = run(&mut script("down"), LIMIT, &never) {
             eprintln!("the members could not be taken down: {error:#}");
@@ -88,7 +91,7 @@ fn script(action: &str) -> Command {
     command
 }
 
-/// Lines `pid N`, and what the last line says.
+/// Parses the script's output into the PIDs from its `pid N` lines and the value on its last line.
 fn read<Last: std::str::FromStr>(told: &str) -> Option<(Vec<u32>, Last)> {
     let ids: Vec<u32> = told
         .lines()

@@ -1,4 +1,5 @@
-//! Programs of others on the same machine: waits until they are quiet, and tells how much they took during a sample.
+//! Monitors CPU usage by unrelated processes, to wait for an idle machine and to detect noisy
+//! samples.
 
 use std::time::{Duration, Instant};
 
@@ -8,27 +9,30 @@ use runtime::shutdown::Shutdown;
 
 use super::child::go_on;
 
-/// Share of all processors above which the others disturb.
+/// The fraction of total CPU capacity that unrelated processes may use before a sample counts as
+/// noisy.
 pub(super) const DISTURBS: f64 = 0.10;
-/// How long the others are watched to call them quiet.
+/// The time over which background CPU usage is measured to decide whether the machine is idle.
 const LOOK: Duration = Duration::from_millis(500);
-/// Parent of the kernel's own threads; what they do is part of every measurement.
+/// The PID of `kthreadd`, the parent of all kernel threads. Their CPU time counts as part of the
+/// benchmark.
 const KERNEL: u32 = 2;
 
-/// Watches what others take.
+/// A monitor for the CPU usage of processes unrelated to the benchmark.
 pub(super) struct Others {
     ours: Vec<u32>,
     processors: f64,
 }
 
-/// The state at the begin of a sample.
+/// The cumulative background CPU time at the start of a sample.
 pub(super) struct Mark {
     seconds: f64,
     at: Instant,
 }
 
 impl Others {
-    /// Everybody but this process, the processes `ours`, what they started, and the kernel.
+    /// Creates a monitor that ignores this process, `own_pids`, their descendants and kernel
+    /// threads.
     pub(super) fn than(ours: &[u32]) -> Self {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let mut ours = ours.to_vec();
@@ -39,7 +43,8 @@ impl Others {
         }
     }
 
-    /// Waits until the others take little, at most for `limit`; zero means not at all.
+    /// Waits up to `timeout` for background CPU usage to become low. Returns immediately if
+    /// `timeout` is zero.
     pub(super) fn wait_for_quiet(&self, limit: Duration, shutdown: &Shutdown) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < limit {
@@ -60,22 +65,24 @@ impl Others {
         }
     }
 
-    /// Share of all processors that the others took since then: 0 to 1.
+    /// Returns the fraction of total CPU capacity, from 0 to 1, that unrelated processes have used
+    /// since `snapshot`.
     pub(super) fn share_since(&self, mark: &Mark) -> f64 {
         let all = mark.at.elapsed().as_secs_f64() * self.processors;
         ((self.seconds() - mark.seconds) / all).max(0.0)
     }
 
-    /// Processor seconds of all others that run, and of their children that have ended.
+    /// Returns the total CPU seconds of all running unrelated processes and their exited children.
     fn seconds(&self) -> f64 {
-        // One that ends meanwhile is counted by its parent.
+        // The CPU time of a process that exits between two snapshots is still counted, as part of
+        // its parent's.
         let processes = Stat::all();
         let times = foreign(&processes, &self.ours).map(|it| it.processor);
         times.sum::<Duration>().as_secs_f64()
     }
 }
 
-/// Processes that are neither among `ours` nor started by one of them, nor the kernel's.
+/// Returns all processes except `own_pids`, their descendants and kernel threads.
 fn foreign<'a>(processes: &'a [Stat], ours: &[u32]) -> impl Iterator<Item = &'a Stat> {
     let ours = with_descendants(ours, processes);
     processes

@@ -1,4 +1,4 @@
-//! The JSON of a run: everything that the tables are made of, for programs.
+//! Builds the machine-readable JSON report, which contains all data behind the results tables.
 
 use serde_json::{Map, Value, json};
 

@@ -1,4 +1,4 @@
-//! The time of one UDP datagram there and back, one at a time.
+//! Measures UDP round-trip time with one datagram in flight.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +14,18 @@ use super::{FAR, NEAR};
 use crate::load::figures::Times;
 use crate::traffic::is_late;
 
-/// UDP port of the end that answers.
+/// The UDP port of the echo server.
 const PORT: u16 = 9901;
-/// Round trips before the first that counts.
+/// The number of initial round trips excluded from the results.
 const WARM_UP: usize = 50;
-/// When an answer counts as lost.
+/// The time after which an echo counts as lost.
 const LOST: Duration = Duration::from_millis(200);
-/// Between two tries on a path that may not be up yet.
+/// The interval between probes while waiting for the path to come up.
 const RETRY: Duration = Duration::from_millis(2);
-/// When no further round trip begins.
+/// The time after which a measurement starts no more round trips.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Times of `count` round trips to `to`, or of as many as 5 s allow.
+/// Measures `count` round trips to `destination`, stopping early after 5 s.
 pub(super) fn measure(to: Ipv4Addr, count: usize) -> Result<Times> {
     let times = with_answers(LOST, |asking| {
         connect(asking, to)?;
@@ -35,7 +35,8 @@ pub(super) fn measure(to: Ipv4Addr, count: usize) -> Result<Times> {
     Ok(Times::new(times))
 }
 
-/// When the first datagram to `to` was answered; one is sent every 2 ms until then.
+/// Sends a datagram to `destination` every 2 ms and returns the time at which the first echo
+/// arrives.
 pub(super) fn first_answer(
     to: Ipv4Addr,
     limit: Duration,
@@ -46,7 +47,7 @@ pub(super) fn first_answer(
         loop {
             go_on(shutdown)?;
             ensure!(start.elapsed() < limit, "no datagram came back from {to}");
-            // A path that is not up yet may refuse datagrams as well as lose them.
+            // Until the path is up, connecting or sending may fail, and datagrams may be lost.
             let sent = connect(asking, to).is_ok() && asking.send(&[0; SMALL]).is_ok();
             if sent && asking.recv(&mut [0; SMALL]).is_ok() {
                 return Ok(SystemTime::now());
@@ -63,7 +64,8 @@ fn connect(asking: &UdpSocket, to: Ipv4Addr) -> Result<()> {
     connected.with_context(|| format!("connect to {to}"))
 }
 
-/// Calls `act` with a socket of the near end, while the far end answers. A receive call on the socket ends after `patience`.
+/// Runs an echo server at the server endpoint and calls `run_client` with a client socket whose
+/// read timeout is `timeout`.
 fn with_answers<T>(patience: Duration, act: impl FnOnce(&UdpSocket) -> Result<T>) -> Result<T> {
     let answering = socket_in(FAR.namespace, PORT)?;
     answering.set_read_timeout(Some(Duration::from_millis(100)))?;
@@ -105,7 +107,8 @@ fn ask(socket: &UdpSocket, count: usize) -> Result<Vec<Duration>> {
     Ok(times)
 }
 
-/// Waits for this datagram's answer; one that comes after its time is passed over.
+/// Waits for the echo of `datagram` and returns whether it arrived in time. Skips late echoes of
+/// earlier datagrams.
 fn answered(socket: &UdpSocket, datagram: &[u8]) -> Result<bool> {
     let mut answer = [0; 2048];
     loop {

@@ -1,4 +1,4 @@
-//! The run: every data path in every round, every load on every data path.
+//! Runs the benchmark: each round applies every load to every data path.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -20,20 +20,22 @@ use crate::load::process::Usage;
 
 pub use super::statistics::{Ratio, Round, Rounds, Spread};
 
-/// What a run measures.
+/// The configuration of a benchmark run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Data paths, in the order of each round; a peer with its program.
+    /// The data paths in measurement order, each with its installation if it is a third-party VPN.
     pub paths: Vec<(DataPath, Option<Installed>)>,
     pub rounds: u32,
-    /// How long loads last.
+    /// The durations and iteration counts of the loads.
     pub effort: Effort,
-    /// Directory of our own programs.
+    /// The directory containing the getvpn binaries.
     pub programs: PathBuf,
 }
 
-/// Measures all rounds. A data path that fails is told and does not stop the others.
-/// Fails when another benchmark runs, the namespaces cannot be made, or the user wants to end.
+/// Runs all rounds. If a data path fails, the failure is reported and the run continues.
+///
+/// Fails if another benchmark is running, the namespaces cannot be created, or the user interrupts
+/// the run.
 pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
     let _turn = Turn::take()?;
     let mut rounds = Rounds::default();
@@ -63,7 +65,7 @@ pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<
     Ok(rounds)
 }
 
-/// Brings one data path up, measures it, and takes it down.
+/// Sets up one data path, measures it under every load and tears it down.
 fn measure(
     plan: &Plan,
     installed: Option<&Installed>,
@@ -71,7 +73,7 @@ fn measure(
     progress: &Progress,
     shutdown: &Shutdown,
 ) -> Result<()> {
-    // Dropped in reverse: first the data path, then the link.
+    // Locals drop in reverse order, so the tunnel is torn down before the link.
     let _link = Link::lay(shutdown)?;
     let tunnel = Tunnel::up(round.path, &plan.programs, installed, shutdown)?;
     for load in Load::ALL {
@@ -83,7 +85,8 @@ fn measure(
     Ok(())
 }
 
-/// Takes a sample on a quiet machine, and a second time when others disturbed the first.
+/// Waits for the machine to be idle and takes a sample. Retries once if background CPU usage was
+/// too high.
 fn steady(effort: &Effort, tunnel: &Tunnel, load: Load, shutdown: &Shutdown) -> Result<Sample> {
     let others = Others::than(&tunnel.daemons());
     let mut repeated = false;
@@ -165,7 +168,7 @@ fn sample(
             let trial = datagrams::send(&[to], SMALL, effort.flood, None)?;
             Ok(vec![(Measure::Flood, trial.received)])
         }
-        // Others carry what they gave an address.
+        // Skip data paths with overlay addresses, because they do not route the fan-out subnet.
         Load::FloodToMany if to != FAR.outer => Ok(Vec::new()),
         Load::FloodToMany => {
             let (network, _) = MANY.split_once('/').context("a network")?;
@@ -177,7 +180,7 @@ fn sample(
     }
 }
 
-/// The median and what 99 of 100 do not exceed, in microseconds.
+/// Returns the median and the 99th percentile in microseconds.
 fn percentiles(times: &Times, [median, slow]: [Measure; 2]) -> Vec<(Measure, f64)> {
     let of =
         |(measure, per_mille)| Some((measure, times.percentile(per_mille)?.as_secs_f64() * 1e6));
@@ -185,7 +188,7 @@ fn percentiles(times: &Times, [median, slow]: [Measure; 2]) -> Vec<(Measure, f64
     figures.into_iter().filter_map(of).collect()
 }
 
-/// One line for the user while the run goes on.
+/// Formats a one-line summary of `round` for the progress output.
 fn told(round: &Round) -> String {
     let value = |measure: Measure| match round.value(measure) {
         Some(value) => measure.shown(value),

@@ -1,15 +1,15 @@
-//! The search for the highest rate without loss: which rate to try next. It decides and sends nothing.
+//! Chooses the rates to try when searching for the highest lossless rate. Performs no I/O.
 
-/// Share of the datagrams that may be lost.
+/// The maximum fraction of datagrams that a successful trial may lose.
 const LOSS: f64 = 0.005;
-/// A sender that is slower than this share of the rate it should have has not tried the rate.
+/// The fraction of the target rate that the sender must exceed for a trial to succeed.
 const PACE: f64 = 0.9;
-/// Bounds closer than this are one.
+/// The ratio of upper to lower bound at which the search stops.
 const CLOSE: f64 = 1.04;
-/// Lowest first rate, in datagrams a second.
+/// The minimum rate of the first trial, in datagrams per second.
 const LEAST: f64 = 1000.0;
 
-/// What came of sending for a while. Rates are in datagrams a second.
+/// The send and receive rates of one trial, in datagrams per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Trial {
     pub sent: f64,
@@ -17,7 +17,7 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    /// Share that was lost: 0 to 1.
+    /// Returns the fraction of datagrams lost, from 0 to 1.
     pub(super) fn loss(self) -> f64 {
         if self.sent <= 0.0 {
             return 1.0;
@@ -26,7 +26,7 @@ impl Trial {
     }
 }
 
-/// A search that began with a flood.
+/// A search for the highest lossless rate, seeded with the result of an unpaced flood.
 #[derive(Debug, Clone)]
 pub(super) struct Search {
     sustained: f64,
@@ -36,7 +36,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Begins with what a flood carried; at most `trials` follow.
+    /// Starts a search of at most `trials` trials at the receive rate of `flood`.
     pub(super) fn after(flood: Trial, trials: u32) -> Self {
         Self {
             sustained: 0.0,
@@ -46,12 +46,12 @@ impl Search {
         }
     }
 
-    /// The rate to try now; none when the search is over.
+    /// Returns the next rate to try, or `None` if the search is finished.
     pub(super) fn next(&self) -> Option<f64> {
         self.next
     }
 
-    /// Takes what came of the rate of [`Search::next`].
+    /// Records the result of a trial at the rate returned by [`RateSearch::next_rate`].
     pub(super) fn learn(&mut self, trial: Trial) {
         let Some(rate) = self.next else {
             return;
@@ -71,7 +71,7 @@ impl Search {
         };
     }
 
-    /// The highest rate that was carried; zero when none was.
+    /// Returns the highest lossless rate found, or zero if every trial failed.
     pub(super) fn found(&self) -> f64 {
         self.sustained
     }
@@ -81,7 +81,8 @@ impl Search {
 mod self_tests {
     use super::*;
 
-    /// A path that carries `capacity`, and in a flood only what is left of it.
+    /// Runs a search on a simulated path limited to `capacity`. Returns the rate found and the
+    /// number of trials.
     fn find(capacity: f64, flood: Trial, trials: u32) -> (f64, u32) {
         let mut search = Search::after(flood, trials);
         let mut tried = 0;

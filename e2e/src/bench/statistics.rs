@@ -1,17 +1,17 @@
-//! Medians, spreads and ratios of what the rounds gave.
+//! Computes medians, ranges and ratios across benchmark rounds.
 
 use super::measure::{Measure, Sample};
 use super::tunnel::DataPath;
 
-/// One data path in one round.
+/// The results of one data path in one round.
 #[derive(Debug, Clone)]
 pub struct Round {
     pub path: DataPath,
-    /// Number of the round, from 1.
+    /// The round number, starting at 1.
     pub number: u32,
-    /// What its loads gave.
+    /// One sample for each completed load.
     pub samples: Vec<Sample>,
-    /// Why loads are missing, when some are.
+    /// The error that aborted this round, if any.
     pub failure: Option<String>,
 }
 
@@ -24,33 +24,33 @@ impl Round {
     }
 }
 
-/// A figure over all rounds.
+/// The median and range of a metric across all rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
     pub median: f64,
     pub least: f64,
     pub most: f64,
-    /// Of how many rounds.
+    /// The number of rounds that produced a value.
     pub rounds: usize,
 }
 
-/// How one data path compares with another. A ratio above 1 says that the first has more, which is better or worse as
-/// the figure is.
+/// The ratio of a metric between two data paths. Above 1, the first path has the higher value,
+/// which is better or worse depending on the metric.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ratio {
     pub medians: f64,
-    /// Of the round in which the first compares worst.
+    /// The ratio in the round least favourable to the first data path.
     pub worst: f64,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Rounds {
-    /// In the order in which they were measured.
+    /// All rounds, in measurement order.
     pub all: Vec<Round>,
 }
 
 impl Rounds {
-    /// The data paths that gave at least one figure, in the order of the first round.
+    /// Returns the data paths that produced at least one sample, in measurement order.
     pub fn paths(&self) -> Vec<DataPath> {
         let mut paths: Vec<DataPath> = Vec::new();
         for round in &self.all {
@@ -61,7 +61,7 @@ impl Rounds {
         paths
     }
 
-    /// A figure of a data path; none when no round gave it.
+    /// Returns the median and range of `metric` for `path`, or `None` if no round measured it.
     pub fn spread(&self, path: DataPath, measure: Measure) -> Option<Spread> {
         let mut values: Vec<f64> = self
             .all
@@ -78,7 +78,7 @@ impl Rounds {
         })
     }
 
-    /// How `first` compares with `second`; none when no round gave both.
+    /// Returns the ratio of `first` to `second` for `metric`, or `None` if no round measured both.
     pub fn ratio(&self, first: DataPath, second: DataPath, measure: Measure) -> Option<Ratio> {
         let of = |path: DataPath, number: u32| {
             self.all
@@ -106,8 +106,8 @@ impl Rounds {
         })
     }
 
-    /// The largest share of the processors that others took during a sample that was kept, and in how many of all samples
-    /// they took more than they may.
+    /// Returns the peak background CPU share, the number of noisy samples and the total number of
+    /// samples. Discarded attempts are not counted.
     pub fn disturbance(&self) -> (f64, usize, usize) {
         let samples = || self.all.iter().flat_map(|round| &round.samples);
         let largest = samples().map(|sample| sample.others).fold(0.0, f64::max);
@@ -116,7 +116,7 @@ impl Rounds {
     }
 }
 
-/// The middle of sorted values, or the mean of the two in the middle.
+/// Returns the median of `sorted`, averaging the two middle values if the length is even.
 fn median(sorted: &[f64]) -> Option<f64> {
     let middle = sorted.len() / 2;
     let upper = *sorted.get(middle)?;
@@ -134,7 +134,7 @@ pub(super) mod self_tests {
 
     pub(in super::super) const WIREGUARD: DataPath = DataPath::Peer(Peer::WireguardGo);
 
-    /// Rounds of two data paths with these values of two figures.
+    /// Builds rounds for getvpn and WireGuard from pairs of throughput and round-trip time.
     pub(in super::super) fn rounds(ours: &[(f64, f64)], theirs: &[(f64, f64)]) -> Rounds {
         let mut all = Vec::new();
         for (path, values) in [(DataPath::Getvpn, ours), (WIREGUARD, theirs)] {

@@ -1,4 +1,5 @@
-//! TCP by `iperf3`, with CUBIC on every machine, and what the daemons of the data path spend on it.
+//! Measures TCP throughput with `iperf3` and the CPU time of the data path's daemons. Always uses
+//! CUBIC congestion control.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -17,32 +18,32 @@ use crate::load::process::Usage;
 
 /// TCP port of `iperf3`.
 const PORT: u16 = 5300;
-/// States of sockets in `/proc/net/tcp`.
+/// TCP state codes as shown in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
 const ESTABLISHED: &str = "01";
-/// What a run may take besides the time of its traffic.
+/// The time that an `iperf3` run may take beyond its traffic duration.
 const SLACK: Duration = Duration::from_secs(12);
-/// How long the server may take to listen, and to be connected.
+/// The timeout for the `iperf3` server to start listening or to accept connections.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What one run gave.
+/// The result of one `iperf3` run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Flow {
-    /// Gbit/s at the receivers, all streams and directions together.
+    /// Received throughput in Gbit/s, summed over all streams and directions.
     pub rate: f64,
-    /// Processor seconds of the daemons per Gbit; none without daemons.
+    /// CPU seconds that the daemons used per Gbit, or `None` if the data path has no daemons.
     pub processor: Option<f64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Streams {
-    /// This many, all from the near to the far end.
+    /// The given number of streams from client to server.
     There(u8),
-    /// One in each direction at once.
+    /// One stream in each direction simultaneously.
     Both,
 }
 
-/// Sends TCP to `to` for `seconds`.
+/// Measures TCP throughput to `destination` for `seconds`.
 pub(super) fn measure(
     to: Ipv4Addr,
     streams: Streams,
@@ -70,7 +71,7 @@ pub(super) fn measure(
     })
 }
 
-/// What `act` gives while one stream of TCP is sent to `to`.
+/// Runs `action` while one TCP stream to `destination` loads the path, and returns its result.
 pub(super) fn beside<T>(
     to: Ipv4Addr,
     shutdown: &Shutdown,
@@ -78,9 +79,9 @@ pub(super) fn beside<T>(
 ) -> Result<T> {
     let directory = directory()?;
     let server = serve(directory.path(), shutdown)?;
-    // Longer than anything lasts beside it; it ends when this returns.
+    // A 600 s stream outlasts any measurement. The client is stopped when this function returns.
     let mut client = Daemon::start(&mut client(to, 600), &directory.path().join("client"))?;
-    // One connection for the control of `iperf3` and one for the stream.
+    // Wait for two connections: the `iperf3` control connection and the data stream.
     wait_for_sockets(&server, ESTABLISHED, 2, shutdown)?;
     let outcome = act()?;
     ensure!(!client.has_ended(), "iperf3 ended: {}", client.said());
@@ -100,7 +101,8 @@ fn directory() -> Result<tempfile::TempDir> {
     Ok(builder.prefix("getvpn-bench-iperf3-").tempdir()?)
 }
 
-/// The receiving end, once it listens; a connection to find out would be the one that it serves.
+/// Starts a one-shot `iperf3` server and waits until it listens. Polls `/proc`, because a probe
+/// connection would use up the server's only session.
 fn serve(directory: &Path, shutdown: &Shutdown) -> Result<Daemon> {
     let mut command = inside(FAR.namespace, "iperf3");
     command.args(["-s", "-1", "-p", &PORT.to_string()]);
@@ -109,7 +111,7 @@ fn serve(directory: &Path, shutdown: &Shutdown) -> Result<Daemon> {
     Ok(server)
 }
 
-/// Gbit/s and Gbit at the receivers.
+/// Extracts the receive rate in Gbit/s and the received volume in Gbit from an `iperf3` report.
 fn carried(report: &Value, streams: Streams) -> Option<(f64, f64)> {
     let one = |key: &str| {
         let sum = report.get("end")?.get(key)?;
@@ -126,7 +128,7 @@ fn carried(report: &Value, streams: Streams) -> Option<(f64, f64)> {
     }
 }
 
-/// Waits until the server has `count` sockets in this state.
+/// Waits until the server has at least `count` sockets in TCP state `state`.
 fn wait_for_sockets(server: &Daemon, state: &str, count: usize, shutdown: &Shutdown) -> Result<()> {
     let deadline = Instant::now() + PATIENCE;
     while sockets(server.id(), state) < count {
@@ -141,7 +143,7 @@ fn wait_for_sockets(server: &Daemon, state: &str, count: usize, shutdown: &Shutd
     Ok(())
 }
 
-/// How many sockets in this state are in the namespace of this process, as its own view of `/proc` tells.
+/// Counts the `iperf3` server sockets in `state` in the network namespace of process `pid`.
 fn sockets(process: u32, state: &str) -> usize {
     let tables = ["tcp", "tcp6"].into_iter().filter_map(|table| {
         fs::read_to_string(Path::new("/proc").join(format!("{process}/net/{table}"))).ok()
@@ -149,7 +151,8 @@ fn sockets(process: u32, state: &str) -> usize {
     tables.map(|table| in_state(&table, state)).sum()
 }
 
-/// How many lines of the table are of our port and in this state.
+/// Counts the rows of a `/proc/net/tcp` table that have the `iperf3` port as local port and are in
+/// `state`.
 fn in_state(table: &str, state: &str) -> usize {
     let port = format!(":{PORT:04X}");
     let lines = table.lines().filter(|line| {

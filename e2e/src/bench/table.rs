@@ -1,4 +1,5 @@
-//! The tables for the terminal, in Markdown, so that they can be put into a page as they are.
+//! Renders the results as Markdown tables, which are readable in a terminal and can be pasted into
+//! the docs.
 
 use std::fmt::Write as _;
 
@@ -7,17 +8,18 @@ use super::measure::Measure;
 use super::rounds::Rounds;
 use super::tunnel::DataPath;
 
-/// What stands where there is no figure.
+/// The placeholder for a table cell without a value.
 const NOTHING: &str = "–";
 
-/// A peer that was asked for and is not measured, and why.
+/// A requested third-party VPN that could not be measured, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
     pub path: DataPath,
     pub why: String,
 }
 
-/// Medians with their least and most, ratios to wireguard-go, and everything that is missing.
+/// Renders the medians with their ranges, the ratios to wireguard-go, and a list of skipped or
+/// failed measurements.
 pub fn table(rounds: &Rounds, missing: &[Missing]) -> String {
     let mut text = medians(rounds);
     if let Some(ratios) = ratios(rounds) {
@@ -61,7 +63,8 @@ fn medians(rounds: &Rounds) -> String {
     aligned(&rows)
 }
 
-/// Ratios of our data paths to wireguard-go's; none when it was not measured.
+/// Renders the ratios of the getvpn data paths to wireguard-go. Returns `None` if either side was
+/// not measured.
 fn ratios(rounds: &Rounds) -> Option<String> {
     let other = DataPath::Peer(Peer::WireguardGo);
     let paths = rounds.paths();
@@ -112,13 +115,13 @@ fn failures(rounds: &Rounds, missing: &[Missing]) -> String {
     text
 }
 
-/// The first 300 letters, without line breaks.
+/// Collapses `text` to a single line of at most 300 characters.
 fn one_line(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     words.join(" ").chars().take(300).collect()
 }
 
-/// A Markdown table; the first row is its head.
+/// Formats `rows` as an aligned Markdown table. The first row is the header.
 fn aligned(rows: &[Vec<String>]) -> String {
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> = (0..columns)

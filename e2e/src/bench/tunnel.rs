@@ -1,4 +1,4 @@
-//! Data paths between the two namespaces, and how one is brought up.
+//! The data paths that can connect the two namespaces, and their setup.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -15,24 +15,24 @@ use super::install::{Installed, Peer};
 use super::product::Members;
 use super::{FAR, NEAR, libipsec, nebula, openvpn, wireguard};
 
-/// How long a data path may take to carry the first packets.
+/// The timeout for a new data path to start forwarding packets.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataPath {
-    /// The bare veth pair: what the machine itself can do.
+    /// The veth pair without a tunnel, which is the machine's baseline.
     Veth,
-    /// Two members of a group, ESP in UDP.
+    /// Two group members using UDP-encapsulated ESP.
     Getvpn,
-    /// Two members of a group, ESP as an IP protocol.
+    /// Two group members using raw ESP (IP protocol 50).
     GetvpnRaw,
-    /// Two members of a group whose packet paths have two queues.
+    /// Two group members with two packet queues each.
     GetvpnTwoQueues,
     Peer(Peer),
 }
 
 impl DataPath {
-    /// Its name in tables and in the JSON.
+    /// Returns the name used in tables and in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Veth => "veth",
@@ -50,7 +50,7 @@ impl fmt::Display for DataPath {
     }
 }
 
-/// A data path that carries packets until it is dropped.
+/// A running data path, torn down on drop.
 pub(super) enum Tunnel {
     None,
     Ours(Members),
@@ -58,7 +58,7 @@ pub(super) enum Tunnel {
 }
 
 impl Tunnel {
-    /// Brings a data path up over a fresh link and waits until it carries packets.
+    /// Sets up a data path over a new veth link and waits until it forwards packets.
     pub(super) fn up(
         path: DataPath,
         programs: &Path,
@@ -87,7 +87,7 @@ impl Tunnel {
         Ok(tunnel)
     }
 
-    /// Where packets of the near end have to go to come to the far end through it.
+    /// Returns the address at which the client reaches the server through this tunnel.
     pub(super) fn destination(&self) -> Ipv4Addr {
         match self {
             Self::None => FAR.outer,
@@ -96,7 +96,7 @@ impl Tunnel {
         }
     }
 
-    /// The processes whose processor time is the data path's.
+    /// Returns the PIDs whose CPU time is attributed to this data path.
     pub(super) fn daemons(&self) -> Vec<u32> {
         match self {
             Self::None => Vec::new(),
@@ -105,7 +105,7 @@ impl Tunnel {
         }
     }
 
-    /// Three echo requests have to be answered: a path that answers only some is not up yet.
+    /// Waits until three pings in a row succeed. A path with partial loss is not ready yet.
     fn wait_for_packets(&self, shutdown: &Shutdown) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         loop {

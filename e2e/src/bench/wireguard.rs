@@ -1,4 +1,5 @@
-//! WireGuard in user space: implementations that are started alike and configured by `wg`.
+//! Sets up the userspace WireGuard implementations, which start in similar ways and are all
+//! configured with `wg`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,14 +15,14 @@ use super::install::Peer;
 use super::link::ip;
 use super::{ENDS, End};
 
-/// UDP port of both ends.
+/// The UDP port on which both endpoints listen.
 const PORT: u16 = 51820;
-/// MTU of the tunnel, as `wg-quick` sets it over Ethernet.
+/// The tunnel MTU, equal to the `wg-quick` default over Ethernet.
 const MTU: u16 = 1420;
-/// How long `wg` may take.
+/// The timeout for a `wg` command.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Brings a tunnel up between both ends.
+/// Sets up a WireGuard tunnel between the two endpoints.
 pub(super) fn up(peer: Peer, program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
     let mut daemons = Daemons::none()?;
     let mut public = Vec::new();
@@ -45,7 +46,7 @@ pub(super) fn up(peer: Peer, program: &Path, shutdown: &Shutdown) -> Result<Daem
     Ok(daemons)
 }
 
-/// The options and variables that keep each implementation in the foreground.
+/// Returns the arguments and environment variables that run `vpn` in the foreground.
 fn start_line(peer: Peer) -> (&'static str, &'static [(&'static str, &'static str)]) {
     match peer {
         Peer::Boringtun => (
@@ -57,7 +58,8 @@ fn start_line(peer: Peer) -> (&'static str, &'static [(&'static str, &'static st
             "-f",
             &[
                 ("LOG_LEVEL", "error"),
-                // Where the kernel has a WireGuard of its own, it refuses to run without this.
+                // Without this variable, wireguard-go does not start if the kernel supports
+                // WireGuard.
                 ("WG_I_PREFER_BUGGY_USERSPACE_TO_POLISHED_KMOD", "1"),
             ],
         ),
@@ -99,7 +101,8 @@ fn key_name(end: &End) -> String {
     format!("{}.key", end.letter)
 }
 
-/// Unlike any name that somebody else would choose: control sockets of all namespaces share one directory.
+/// Returns a device name that is unlikely to collide, because the WireGuard control sockets of all
+/// namespaces share one directory.
 fn device(end: &End) -> String {
     format!("getvpnbench{}", end.letter)
 }

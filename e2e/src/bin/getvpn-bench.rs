@@ -1,4 +1,4 @@
-//! How fast the data path is next to other VPNs on this machine: what `cargo xtask bench` runs.
+//! Benchmarks the data path against other VPNs on this machine. Run by `cargo xtask bench`.
 //!
 //! ```text
 //! getvpn-bench
@@ -23,28 +23,30 @@ use e2e::program;
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 
-/// Measures the data path, alone or next to other VPNs, between two network namespaces of this machine.
+/// Benchmarks the getvpn data path, and optionally other VPNs, between two local network
+/// namespaces.
 #[derive(Parser)]
 #[command(
     after_help = "Exit codes: 0 everything was measured, 1 error, 2 usage, 3 something could not be measured: the table says what."
 )]
 struct Arguments {
-    /// Measure every other VPN too; installs those that are missing
+    /// Also measure all supported third-party VPNs, installing any that are missing
     #[arg(long)]
     peers: bool,
-    /// Measure this other VPN too; may be repeated
+    /// Also measure this third-party VPN; may be repeated
     #[arg(long = "peer", value_name = "NAME", conflicts_with = "peers")]
     chosen: Vec<Peer>,
-    /// Rounds; each one measures every data path once
+    /// Number of rounds; each round measures every data path once
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=20))]
     rounds: Option<u32>,
-    /// One round of short samples on the machine as it is: shows that everything works, gives no figures to keep
+    /// Run a smoke test: one round of short samples, without waiting for an idle machine. The
+    /// results are not reliable
     #[arg(long)]
     quick: bool,
-    /// Directory for latest.json and throughput.svg; without it only the table is made
+    /// Directory for latest.json and throughput.svg; if omitted, only the table is printed
     #[arg(long, value_name = "DIRECTORY")]
     output: Option<PathBuf>,
-    /// Directory of `keyserver` and `gm-sidecar`; this program's own when absent
+    /// Directory containing `keyserver` and `gm-sidecar`; defaults to the directory of this binary
     #[arg(long, env = "GETVPN_BIN_DIR")]
     programs: Option<PathBuf>,
 }
@@ -54,13 +56,15 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = async {
         let (_trigger, shutdown) = Shutdown::on_signals()?;
-        // It checks for the end that the user wants everywhere where it waits, and takes down what it made.
+        // `run` checks for an interrupt whenever it waits and cleans up after itself, so it needs
+        // no cancellation.
         tokio::task::spawn_blocking(move || run(&arguments, &shutdown)).await?
     };
     program::exit_code(outcome.await)
 }
 
-/// Measures and tells; whether everything that was asked for was measured.
+/// Runs the benchmark and prints the results. Returns whether every requested measurement
+/// succeeded.
 fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     if !nix::unistd::geteuid().is_root() {
         bail!("the benchmark makes network namespaces: run it as root");
@@ -94,7 +98,8 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     Ok(missing.is_empty() && rounds.all.iter().all(|round| round.failure.is_none()))
 }
 
-/// The data paths to measure with the programs of the peers, and the peers that could not be installed.
+/// The data paths to measure, each with its installation if any, and the VPNs that could not be
+/// installed.
 type Paths = (Vec<(DataPath, Option<Installed>)>, Vec<Missing>);
 
 fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
@@ -123,7 +128,7 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
     Ok((paths, missing))
 }
 
-/// The directory of our programs.
+/// Returns the directory of the getvpn binaries, after checking that they exist.
 fn programs(chosen: Option<&Path>) -> Result<PathBuf> {
     let directory = program::directory(chosen)?;
     for program in ["keyserver", "gm-sidecar"] {

@@ -1,4 +1,4 @@
-//! The main job on real processes: what `cargo xtask demo` runs.
+//! Demonstrates rekeying and key server failover with real processes. Run by `cargo xtask demo`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,15 +11,16 @@ use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 use testbed::{preflight, user_namespace};
 
-/// Packets a second during the demo.
+/// The demo's traffic rate in packets per second.
 const RATE: u32 = 5_000;
-/// The same with small socket buffers, which overflow when the machine is busy for a moment.
+/// The traffic rate used with small socket buffers, which would overflow at the full rate when the
+/// machine is briefly busy.
 const REDUCED_RATE: u32 = 500;
-/// Bytes of a socket buffer that [`RATE`] needs.
+/// The socket buffer size, in bytes, required for [`PACKET_RATE`].
 const BUFFER: u64 = 4 << 20;
-/// Rekeys under traffic.
+/// The number of rekeys performed while traffic is flowing.
 const REKEYS: u32 = 3;
-/// How long a step may take.
+/// The timeout for one step of the demo.
 const LIMIT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
@@ -31,7 +32,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // Before there is a second thread.
+    // Entering a user namespace requires a single-threaded process, so do it before starting the
+    // runtime.
     let outcome = preflight::become_root()
         .map_err(anyhow::Error::from)
         .and_then(|()| run_until_interrupted(file));
@@ -53,7 +55,8 @@ async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
     tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
 }
 
-/// Returns the packets a second to send. In a user namespace, `net.core.rmem_max` limits the size of socket buffers.
+/// Returns the traffic rate in packets per second. In a user namespace, `net.core.rmem_max` limits
+/// the size of socket buffers.
 fn rate(limit: Option<u64>) -> u32 {
     if user_namespace::is_entered() && limit.is_none_or(|limit| limit < BUFFER) {
         REDUCED_RATE

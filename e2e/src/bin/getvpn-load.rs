@@ -1,4 +1,5 @@
-//! Load on real key servers: how many registrations a second, and how long a rekey takes to all members.
+//! Load generator for real key servers. Measures the registration rate and the time a rekey takes
+//! to reach all members.
 //!
 //! ```text
 //! getvpn-load registrations --members 8000
@@ -34,7 +35,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Let members register and leave
+    /// Register simulated members, which then leave
     #[command(
         after_help = "Examples:\n  getvpn-load registrations --members 8000\n  getvpn-load registrations --members 8000 --start 3 --authentication certificate\n  getvpn-load registrations --key-server 192.0.2.1:848 --pre-shared-keys psk.yaml --group 1234"
     )]
@@ -44,35 +45,38 @@ enum Command {
         #[command(flatten)]
         foreign: ForeignArguments,
     },
-    /// Let members register, then rekey the group
+    /// Register simulated members, then rekey the group
     #[command(
         after_help = "Examples:\n  getvpn-load rekey --members 8000\n  getvpn-load rekey --members 10000 --rekeys 60 --every 1000"
     )]
     Rekey {
         #[command(flatten)]
         load: Load,
-        /// Rekeys, one after the other
+        /// Number of consecutive rekeys
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
         rekeys: u32,
-        /// Milliseconds from one to the next
+        /// Interval between rekeys, in milliseconds
         #[arg(long, default_value_t = 1000)]
         every: u64,
-        /// Members a rekey is sent to at a time, as in the group's policy
+        /// Number of members per rekey batch, set in the group policy
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
         batch_size: Option<u32>,
-        /// Milliseconds until a rekey is sent again, as in the group's policy
+        /// Milliseconds before an unacknowledged rekey is retransmitted, set in the group policy
         #[arg(long)]
         acknowledgement_timeout: Option<u64>,
     },
-    /// Measure what ten and a hundred times as many rules, groups, members and routes cost. Needs root
+    /// Measure how cost scales with 10 and 100 times as many rules, groups, members and routes.
+    /// Requires root
     Growth {
         #[command(flatten)]
         programs: Programs,
-        /// Measure GroupMembers and pods on the cluster that runs instead: `cargo xtask cluster install` first
+        /// Measure scaling with GroupMembers and pods on the running cluster instead. Run
+        /// `cargo xtask cluster install` first
         #[arg(long)]
         cluster: bool,
     },
-    /// Measure what changing pods cost the operator and the members of a large group. Needs root and a cluster
+    /// Measure the cost of pod churn for the operator and the members of a large group. Requires
+    /// root and a cluster
     #[command(
         after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
     )]
@@ -81,50 +85,51 @@ enum Command {
 
 #[derive(Args)]
 struct Programs {
-    /// Directory with the program `keyserver`; this program's own when absent
+    /// Directory containing the `keyserver` binary; defaults to the directory of this binary
     #[arg(long, env = "GETVPN_BIN_DIR")]
     programs: Option<PathBuf>,
 }
 
 #[derive(Args)]
 struct Load {
-    /// Members
+    /// Number of simulated members
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     members: u32,
-    /// Key servers to start for this run
+    /// Number of key servers to start for this run
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     start: u8,
-    /// How members prove who they are
+    /// Authentication method of the members
     #[arg(long, value_enum, default_value_t = Method::PreSharedKey)]
     authentication: Method,
     /// Key exchange that members offer
     #[arg(long, value_enum, default_value_t = KeyExchange::Hybrid)]
     key_exchange: KeyExchange,
-    /// Members that register at a time
+    /// Number of concurrent registrations
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     parallel: u32,
-    /// Seconds that all registrations, and each rekey, may take
+    /// Timeout in seconds for the registration phase and for each rekey
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     limit: u64,
     #[command(flatten)]
     programs: Programs,
-    /// Wait for the end of the IKE SAs and tell the memory then
+    /// Wait for the IKE SAs to close, then report memory usage
     #[arg(long)]
     idle: bool,
 }
 
 #[derive(Args)]
 struct ForeignArguments {
-    /// Use a key server that runs already, at this address; may be repeated
+    /// Address of an already running key server to use; may be repeated
     #[arg(long = "key-server", requires = "pre_shared_keys")]
     key_servers: Vec<SocketAddr>,
-    /// The key servers' file with pre-shared keys; its members m-0.member.getvpn, m-1.member.getvpn … are simulated
+    /// The key servers' pre-shared key file, with keys for the simulated members m-0.member.getvpn,
+    /// m-1.member.getvpn, …
     #[arg(long, requires = "key_servers")]
     pre_shared_keys: Option<PathBuf>,
-    /// Number of the group
+    /// Group ID
     #[arg(long, default_value_t = e2e::load::GROUP_ID)]
     group: u32,
-    /// Process id of a key server on this machine, to tell what it used; may be repeated
+    /// PID of a local key server whose resource usage is reported; may be repeated
     #[arg(long = "process-id", requires = "key_servers")]
     process_ids: Vec<u32>,
 }
@@ -133,7 +138,7 @@ struct ForeignArguments {
 enum KeyExchange {
     /// X25519 with ML-KEM-768
     Hybrid,
-    /// X25519 alone
+    /// X25519 only
     X25519,
 }
 
@@ -162,7 +167,7 @@ impl Load {
 }
 
 impl ForeignArguments {
-    /// Key servers that run already, when some are named.
+    /// Returns the external key servers given on the command line, if any.
     fn key_servers(&self, members: usize) -> Result<Option<Foreign>> {
         let Some(path) = &self.pre_shared_keys else {
             return Ok(None);
@@ -190,7 +195,7 @@ async fn main() -> ExitCode {
     program::exit_code(interruptible(&arguments.command).await)
 }
 
-/// Ends the key servers on a signal too.
+/// Runs `command` and cancels it on a signal, so that the key servers are also stopped then.
 async fn interruptible(command: &Command) -> Result<bool> {
     let (_trigger, mut shutdown) = Shutdown::on_signals()?;
     tokio::select! {

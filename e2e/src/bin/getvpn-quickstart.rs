@@ -1,4 +1,5 @@
-//! The quickstart on the running cluster: what `cargo xtask cluster quickstart` ends with.
+//! Runs the quickstart on the running cluster. This is the last step of
+//! `cargo xtask cluster quickstart`.
 
 use std::process::ExitCode;
 

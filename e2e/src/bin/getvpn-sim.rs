@@ -1,8 +1,9 @@
-//! Runs simulated worlds from their seeds: many to find a violation, one to see how it comes about.
+//! Runs the deterministic simulation: many seeds to find an invariant violation, or one seed to
+//! debug it.
 //!
 //! ```text
-//! getvpn-sim 0..1000        runs these seeds and says which broke a rule
-//! getvpn-sim 17 --tell      runs one seed and tells what happens
+//! getvpn-sim 0..1000        runs these seeds and reports violations
+//! getvpn-sim 17 --tell      runs one seed and prints an event trace
 //! getvpn-sim 17 --plant SharedSenderId
 //! ```
 
@@ -12,18 +13,18 @@ use std::time::Duration;
 use clap::Parser;
 use e2e::sim::{Plant, Seen, run, run_told};
 
-/// Runs simulated worlds of key servers and members from their seeds.
+/// Runs a deterministic simulation of key servers and members for each seed.
 #[derive(Parser)]
 #[command(
     after_help = "Examples:\n  getvpn-sim 0..1000\n  getvpn-sim 17 --tell\n  getvpn-sim 17 --plant SharedSenderId"
 )]
 struct Arguments {
-    /// A seed, or a range of seeds `FROM..TO` without its end
+    /// A seed, or a range of seeds `FROM..TO` that excludes TO
     seeds: String,
-    /// Tell what happens
+    /// Print a trace of the simulated events
     #[arg(long)]
     tell: bool,
-    /// Put a defect into every world
+    /// Inject this bug into every simulation
     #[arg(long, value_enum)]
     plant: Option<Plant>,
 }

@@ -1,4 +1,5 @@
-//! A client of the API server for what tests do most often. Starting kubectl takes about 150 ms of CPU time.
+//! An API server client for the most frequent test operations. It avoids starting kubectl, which
+//! takes about 150 ms of CPU time.
 
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ impl ApiClient {
         Ok(Self { client, runtime })
     }
 
-    /// Returns an object or a list. The arguments are those of `kubectl get`:
+    /// Returns an object or a list. Takes `kubectl get` arguments:
     /// `[-n NAMESPACE] KIND [NAME] [-l SELECTOR] [--field-selector=SELECTOR]`.
     pub(super) fn get(&self, arguments: &[&str]) -> Result<Value> {
         let (mut namespace, mut words) = (None, Vec::new());
@@ -87,7 +88,7 @@ impl ApiClient {
         })
     }
 
-    /// Applies an object on the server side. Unknown fields are errors.
+    /// Applies an object with server-side apply, rejecting unknown fields.
     pub(super) fn apply(&self, namespace: &str, object: &Value) -> Result<()> {
         let api = self.api(Some(namespace), kind_of(object))?;
         let name = object["metadata"]["name"].as_str().context("no name")?;
@@ -99,7 +100,7 @@ impl ApiClient {
         Ok(())
     }
 
-    /// Creates an object that has no namespace, and returns the response.
+    /// Creates a cluster-scoped object and returns the response.
     pub(super) fn create(&self, object: &Value) -> Result<Value> {
         let api = self.api(None, kind_of(object))?;
         let object = serde_json::from_value(object.clone())?;
@@ -107,7 +108,7 @@ impl ApiClient {
         Ok(json!(self.runtime.block_on(api.create(&params, &object))?))
     }
 
-    /// Runs a program in a container, and returns its standard output.
+    /// Runs a command in a container and returns its stdout.
     pub(super) fn exec(
         &self,
         namespace: &str,
@@ -134,7 +135,7 @@ impl ApiClient {
         })
     }
 
-    /// `kind` is singular or plural, in any case.
+    /// Returns a dynamic API for `kind`, which is a case-insensitive kind or its lowercase plural.
     fn api(&self, namespace: Option<&str>, kind: &str) -> Result<Api<DynamicObject>> {
         let resource = KINDS
             .iter()

@@ -1,4 +1,4 @@
-//! Namespaces, groups and pods that tests make.
+//! Test fixtures for namespaces, groups and pods.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -15,13 +15,14 @@ use serde_json::{Value, json};
 
 use super::{Cluster, TOOLS, ip};
 
-/// What namespaces that tests make have in their label `app.kubernetes.io/managed-by`.
+/// The value of the `app.kubernetes.io/managed-by` label on test namespaces.
 const TESTS: &str = "getvpn-tests";
 
-/// Last lines of each text that is shown when a test fails.
+/// The number of trailing lines printed from each diagnostic command when a test fails.
 const LINES: usize = 25;
 
-/// What companies give a namespace: a pod says what it takes, or gets the usual.
+/// A typical enterprise ResourceQuota, with a LimitRange that provides defaults for pods that
+/// specify no resources.
 const QUOTA: &str = "apiVersion: v1
 kind: ResourceQuota
 metadata: { name: quota }
@@ -33,16 +34,16 @@ metadata: { name: usual }
 spec: { limits: [{ type: Container, defaultRequest: { cpu: 10m, memory: 32Mi }, default: { cpu: 2, memory: 512Mi } }] }
 ";
 
-/// A namespace that goes with the test.
+/// A test namespace that is deleted on drop.
 pub struct Namespace<'a> {
     pub cluster: &'a Cluster,
     pub name: String,
 }
 
 impl<'a> Namespace<'a> {
-    /// Makes a namespace with injection.
+    /// Creates a namespace with sidecar injection enabled.
     pub fn new(cluster: &'a Cluster, name: &str) -> Result<Self> {
-        // An earlier run may have left it.
+        // Delete any namespace of the same name left by an earlier run.
         if cluster.json(&["namespace", name]).is_ok() {
             let delete = ["delete", "namespace", name, "--ignore-not-found"];
             cluster.kubectl(&[&delete[..], &["--timeout=300s"]].concat())?;
@@ -75,15 +76,15 @@ impl<'a> Namespace<'a> {
         self.cluster.kubectl(&all)
     }
 
-    /// Objects of the namespace.
+    /// Returns what `kubectl get -o json` prints for these arguments in this namespace.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
         let mut all = vec!["-n", &self.name];
         all.extend(arguments);
         self.cluster.json(&all)
     }
 
-    /// Waits until the group is `Ready`; its status.
-    /// Errors: With the conditions, when it is not in time.
+    /// Waits until the group is `Ready` and returns its status. On timeout, the error includes the
+    /// condition's reason and message.
     pub fn group_ready(&self, group: &str, limit: Duration) -> Result<Value> {
         Cluster::wait_for(&format!("group {group} to be Ready"), limit, || {
             let object = self.json(&["getvpngroup", group])?;
@@ -100,7 +101,7 @@ impl<'a> Namespace<'a> {
         })
     }
 
-    /// Waits until a pod is ready; its address.
+    /// Waits until a pod is ready and returns its IP address.
     pub fn pod_ready(&self, pod: &str, limit: Duration) -> Result<IpAddr> {
         Cluster::wait_for(&format!("pod {pod} to be Ready"), limit, || {
             let pod = self.json(&["pod", pod])?;
@@ -110,7 +111,8 @@ impl<'a> Namespace<'a> {
         })
     }
 
-    /// Registrations of a member since it started, as it says itself.
+    /// Returns how many times the member in `pod` has registered since it started, according to its
+    /// own status.
     pub fn registrations(&self, pod: &str) -> Result<u64> {
         let state = self.member_state(pod)?;
         let groups = state["groups"].as_array().context("no groups")?;
@@ -134,7 +136,7 @@ impl<'a> Namespace<'a> {
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// Writes what a reader of a failed test asks first.
+    /// Prints resources, events and logs to help debug a failed test.
     fn explain(&self) {
         self.show(&["get", "pods,getvpngroups,groupmembers", "-o", "wide"]);
         self.show(&["get", "events", "--sort-by=.lastTimestamp"]);
@@ -156,7 +158,8 @@ impl<'a> Namespace<'a> {
 }
 
 impl Drop for Namespace<'_> {
-    /// It takes Kubernetes a quarter of a minute at least to remove a namespace with pods: the next test need not wait for it.
+    /// Deletes the namespace without waiting, because Kubernetes takes at least 15 s to remove a
+    /// namespace with pods.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.explain();
@@ -167,7 +170,8 @@ impl Drop for Namespace<'_> {
     }
 }
 
-/// Waits until nothing of earlier tests is left: for tests that end what removes it.
+/// Deletes the namespaces of earlier tests and waits until they are gone. Needed by tests that stop
+/// the components that perform this cleanup.
 pub fn earlier_tests_are_gone(cluster: &Cluster) -> Result<()> {
     let ours = format!("app.kubernetes.io/managed-by={TESTS}");
     let delete = ["delete", "namespace", "--selector", &ours, "--timeout=300s"];
@@ -195,8 +199,8 @@ pub fn delete_default_group(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A group with so many key servers, its one SecurityAssociation over the pod networks, and a GroupMember for pods with
-/// the label `app.kubernetes.io/part-of: NAME`.
+/// Returns the YAML for a group with `replicas` key servers, a SecurityAssociation covering the pod
+/// network, and a GroupMember that selects pods labelled `app.kubernetes.io/part-of: NAME`.
 pub fn group(name: &str, replicas: u8) -> String {
     let pods = pod_network();
     format!(
@@ -228,7 +232,7 @@ spec:
     )
 }
 
-/// What the cluster that runs is like, or one as it usually is.
+/// The configuration of the running cluster, or the default if it cannot be read.
 static SHAPE: LazyLock<Shape> = LazyLock::new(|| {
     let place = Place::from_environment().ok();
     let shape = place.and_then(|place| Shape::read(&place).ok().flatten());
@@ -244,7 +248,8 @@ pub fn pod_network() -> String {
     SHAPE.pods.to_string()
 }
 
-/// A pod of the group on a node, with one container that runs `command`. `more` is written below the container.
+/// Returns the YAML for a member pod on `node` with one container that runs `command`. `extra_yaml`
+/// is appended to the container spec.
 pub fn member_pod(name: &str, group: &str, node: &str, command: &[&str], more: &str) -> String {
     let mut text = format!(
         "apiVersion: v1

@@ -1,4 +1,4 @@
-//! Networks and processes of pods, seen from this machine.
+//! Accesses the network namespaces and processes of pods from the host.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::Cluster;
 
-/// The address of a pod.
+/// Returns a pod's IP address.
 pub fn ip(pod: &Value) -> Result<IpAddr> {
     let text = pod["status"]["podIP"]
         .as_str()
@@ -19,8 +19,10 @@ pub fn ip(pod: &Value) -> Result<IpAddr> {
     Ok(text.parse()?)
 }
 
-/// The oldest process of a pod: its control group carries the pod's identity. `program` narrows the choice to a program.
-/// Younger ones may be commands of probes, which end at any moment.
+/// Returns the PID of a pod's oldest process, optionally only among processes named `program`.
+///
+/// Processes are found by the pod UID in their cgroup path. Newer processes may be exec probes,
+/// which can exit at any time.
 pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
     let uid = pod["metadata"]["uid"].as_str().context("no uid")?;
     let mark = format!("pod{uid}");
@@ -36,7 +38,7 @@ pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
             fs::read_to_string(entry.path().join("comm")).is_ok_and(|name| name.trim() == program)
         });
         if belongs && fits {
-            // One that has ended meanwhile is not the one.
+            // Skip a process that has exited in the meantime.
             found.extend(ProcessRecord::of(id));
         }
     }
@@ -48,22 +50,23 @@ pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
     })
 }
 
-/// A pod's network under a name, for threads that enter it. It keeps the network alive.
+/// A named bind mount of a pod's network namespace, which lets threads enter the namespace and
+/// keeps it alive.
 pub struct PodNetwork {
-    /// The name, as `ip netns` knows it.
+    /// The namespace name, as listed by `ip netns`.
     pub name: String,
     path: PathBuf,
 }
 
 impl PodNetwork {
-    /// Names the network of a pod.
+    /// Bind-mounts a pod's network namespace under `/run/netns`.
     pub fn of(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Self> {
         let object = cluster.json(&["-n", namespace, "pod", pod])?;
         let process = pod_process(&object, None)?;
         let name = format!("e2e-{}-{namespace}-{pod}", cluster.place.name());
         let path = Path::new("/run/netns").join(&name);
         fs::create_dir_all("/run/netns")?;
-        // What a test that was killed has left.
+        // Remove any stale mount left by a killed test.
         forget(&path);
         File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
         let (network, nothing) = (format!("/proc/{process}/ns/net"), None::<&str>);
@@ -79,7 +82,7 @@ impl Drop for PodNetwork {
     }
 }
 
-/// Takes the name of a network away, if there is one.
+/// Unmounts and removes the network namespace file at `path`, if it exists.
 fn forget(path: &Path) {
     while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
     let _ = fs::remove_file(path);

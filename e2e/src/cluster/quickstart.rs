@@ -1,4 +1,5 @@
-//! Runs the examples as users do, and captures their traffic. `cargo xtask cluster quickstart` and the tests use it.
+//! Runs the Kubernetes examples as a user would and captures their traffic. Used by
+//! `cargo xtask cluster quickstart` and by tests.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,17 +11,18 @@ use testbed::progress::Progress;
 use super::{Cluster, ClusterWatch, NODES, SYSTEM, Seen, TOOLS, ip};
 
 const TIMEOUT: Duration = Duration::from_secs(400);
-/// A capture lasts until the client has received this many responses.
+/// The number of responses that the client must receive before a capture ends.
 const RESPONSES: usize = 5;
 
 /// An application in `examples/kubernetes`.
 pub struct Example {
     directory: &'static str,
-    /// The namespace, kind and name of each workload. The first one logs the names of the second one's pods that respond.
+    /// The namespace, kind and name of each workload. The first is the client and the second is the
+    /// server. The client logs the name of each server pod that responds.
     workloads: &'static [[&'static str; 3]],
 }
 
-/// The unencrypted application of the tutorial.
+/// The tutorial's application, which starts out unencrypted.
 pub const SHOP: Example = Example {
     directory: "shop",
     workloads: &[
@@ -30,7 +32,7 @@ pub const SHOP: Example = Example {
     ],
 };
 
-/// An application that comes with its own group.
+/// An example application whose manifests include a GetVpnGroup.
 pub const WITH_GROUP: Example = Example {
     directory: "quickstart",
     workloads: &[
@@ -39,14 +41,14 @@ pub const WITH_GROUP: Example = Example {
     ],
 };
 
-/// An example on a cluster.
+/// An example application prepared for the test cluster.
 pub struct Quickstart<'a> {
     cluster: &'a Cluster,
     workloads: &'static [[&'static str; 3]],
     overlay: tempfile::TempDir,
 }
 
-/// The packets between the application's pods before and after `protect`.
+/// Counts of the packets between the application's pods before and after `protect`.
 #[derive(Debug)]
 pub struct Report {
     pub before: Seen,
@@ -54,7 +56,8 @@ pub struct Report {
 }
 
 impl<'a> Quickstart<'a> {
-    /// The example with the one change that this cluster needs: it cannot pull images.
+    /// Creates a Kustomize overlay that switches the example to a local image, because the test
+    /// cluster cannot pull images.
     pub fn prepare(
         cluster: &'a Cluster,
         Example {
@@ -162,7 +165,7 @@ impl<'a> Quickstart<'a> {
         watch.finish()
     }
 
-    /// Deletes what was applied, and waits until it is gone.
+    /// Deletes the example's resources and waits until they are gone.
     pub fn delete(&self) -> Result<()> {
         let overlay = self.overlay.path().display().to_string();
         self.cluster

@@ -1,4 +1,5 @@
-//! A capture on every bridge and wire of the nodes, judged while it runs.
+//! Captures packets on all bridges and links of the cluster nodes and classifies them as encrypted
+//! or plaintext.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,39 +12,40 @@ use testbed::capture::{LiveCapture, Packet, protocol};
 use super::Cluster;
 use crate::traffic::CANARY;
 
-/// UDP ports of ESP with IKE, and of IKE alone.
+/// The NAT-T port, which carries both ESP and IKE.
 const ENCAPSULATED: u16 = 4500;
 const IKE: u16 = 848;
 
-/// What was seen among the members.
+/// Counts of the packets captured between members.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// ESP in UDP between members.
+    /// The number of ESP packets between members.
     pub esp: u64,
-    /// Anything else between members.
+    /// The number of packets between members that are neither ESP nor IKE.
     pub clear: u64,
-    /// Packets with the canary of [`crate::traffic`], between whomever.
+    /// The number of packets, between any hosts, that contain the plaintext canary of
+    /// [`crate::traffic`].
     pub canary: u64,
-    /// Some of the unencrypted packets: source, destination, protocol, ports.
+    /// The source, destination, protocol and ports of a sample of the unencrypted packets.
     pub examples: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Judge {
     members: BTreeSet<IpAddr>,
-    /// A port that nobody may use unencrypted.
+    /// A destination port whose traffic must always be encrypted.
     port: Option<u16>,
     seen: Seen,
 }
 
-/// A capture under way.
+/// A running packet capture on the cluster nodes.
 pub struct ClusterWatch {
     captures: Vec<LiveCapture<()>>,
     judge: Arc<Mutex<Judge>>,
 }
 
 impl ClusterWatch {
-    /// Starts on all nodes. Addresses of members can be added later.
+    /// Starts capturing on `nodes`. Member addresses can be added later.
     pub fn start(cluster: &Cluster, nodes: &[&str]) -> Result<Self> {
         let judge = Arc::<Mutex<Judge>>::default();
         let mut captures = Vec::new();
@@ -51,7 +53,8 @@ impl ClusterWatch {
             let judge = Arc::clone(&judge);
             let namespace = e2e_cluster::names::of(&cluster.place, node);
             captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
-                // Searched before the lock is taken, for which the other captures wait.
+                // Search for the canary before taking the lock, to avoid blocking the other capture
+                // threads.
                 let canary = frame.bytes.windows(CANARY.len()).any(|part| part == CANARY);
                 let packet = Packet::parse(frame.bytes).filter(|it| it.source.is_ipv4());
                 lock(&judge).count(canary, packet);
@@ -61,22 +64,24 @@ impl ClusterWatch {
         Ok(Self { captures, judge })
     }
 
-    /// Between these addresses, and those named before, everything has to be encrypted from now on.
+    /// Adds member addresses. From now on, all traffic between known members is expected to be
+    /// encrypted.
     pub fn protect(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         lock(&self.judge).members.extend(addresses);
     }
 
-    /// What goes to this port has to be encrypted from now on, whoever sends it: also pods whose addresses are not known yet.
+    /// Expects all further traffic to `port` to be encrypted, including traffic from pods whose
+    /// addresses are not known yet.
     pub fn protect_port(&self, port: u16) {
         lock(&self.judge).port = Some(port);
     }
 
-    /// What was seen until now.
+    /// Returns the packet counts so far.
     pub fn so_far(&self) -> Seen {
         lock(&self.judge).seen.clone()
     }
 
-    /// Ends the capture.
+    /// Stops the capture and returns the packet counts. Fails if the capture dropped packets.
     pub fn finish(self) -> Result<Seen> {
         for capture in self.captures {
             let ((), dropped) = capture.finish()?;

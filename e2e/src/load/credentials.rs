@@ -1,4 +1,4 @@
-//! Who simulated members are and how they prove it.
+//! Identities and credentials of simulated members.
 
 use std::sync::Arc;
 
@@ -9,22 +9,22 @@ use gikev2::crypto::signature::PrivateKey;
 use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
 use testbed::provision::certificates::{Authority, Subject};
 
-/// How members prove who they are.
+/// The authentication method of simulated members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Method {
     /// A pre-shared key for each member
     #[value(name = "psk")]
     PreSharedKey,
-    /// A certificate for each member: ECDSA on P-256
+    /// An ECDSA P-256 certificate for each member
     Certificate,
 }
 
-/// The host name of a simulated member, which is its identity (ID_FQDN).
+/// Returns the host name of a simulated member, which is also its identity (ID_FQDN).
 pub fn member_name(index: usize) -> String {
     format!("m-{index}.member.getvpn")
 }
 
-/// The subject of a certificate for a host name.
+/// Returns the certificate subject for the host name `name`.
 pub(super) fn subject(name: &str) -> Subject {
     Subject {
         common_name: name.to_owned(),
@@ -47,21 +47,21 @@ fn certificate(
     }))
 }
 
-/// A pre-shared key for each of `count` members.
+/// Generates a random pre-shared key for each of `count` members.
 pub fn pre_shared_keys(count: usize) -> Vec<Vec<u8>> {
     (0..count)
         .map(|_| runtime::entropy::bytes::<32>().to_vec())
         .collect()
 }
 
-/// The same keys as members use them.
+/// Converts pre-shared keys to member credentials.
 pub fn shared(keys: &[Vec<u8>]) -> Vec<Credentials> {
     keys.iter()
         .map(|key| Credentials::PreSharedKey(Secret::from_slice(key)))
         .collect()
 }
 
-/// A certificate for each of `count` members, made on all processors.
+/// Issues a certificate for each of `count` members, in parallel on all CPUs.
 pub fn certificates(authority: &Authority, count: usize) -> Result<Vec<Credentials>> {
     let trusted = runtime::pem::certificates(authority.certificate().as_bytes(), "the authority")?;
     let anchors = Arc::new(TrustAnchors::new(trusted.iter().map(|it| it.to_vec()))?);

@@ -1,7 +1,8 @@
-//! Measures the feed of a large group on the running cluster.
+//! Load test of the feed for a large group on the running cluster.
 //!
-//! The API server, the operator and a few members are real. The other pods are objects on nodes without a kubelet, and simulated
-//! agents subscribe for them. They do not register with the key servers.
+//! The API server, the operator and a few members are real. All other pods exist only as API
+//! objects on nodes without a kubelet. Simulated agents subscribe to the feed for these pods, which
+//! do not register with the key servers.
 
 mod agent;
 mod objects;
@@ -24,29 +25,32 @@ use crate::cluster::{Cluster, NODES, PodNetwork, SYSTEM, member_pod, pod_process
 use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, Population};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Each pod stops, and starts again so much later that the operator does not merge the two changes.
+/// The time between stopping and restarting a pod, long enough that the operator does not coalesce
+/// the two changes.
 const DOWN_SECONDS: u32 = 5;
 /// The namespace of the real members.
 const REAL: &str = "load-members";
 
-/// The size of a run.
+/// The scale and duration of a feed load test.
 #[derive(Clone, Copy, clap::Args)]
 pub struct Plan {
-    /// Namespaces, each with 50 simulated pods and 5 Services. A simulated node has 100 pods
+    /// Number of namespaces, each with 50 simulated pods and 5 Services. A simulated node has 100
+    /// pods
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=300))]
     namespaces: u32,
-    /// Real members
+    /// Number of real members
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(2..=100))]
     members: u32,
-    /// Pods that stop or start in a second. Each also changes an EndpointSlice
+    /// Pod stops and starts per second. Each also updates an EndpointSlice
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=500))]
     rate: u32,
-    /// Duration of the changes in seconds
+    /// Duration of the pod churn in seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=600))]
     seconds: u32,
 }
 
-/// Runs the measurement, and returns a report. The objects stay, and a later run reuses them.
+/// Runs the load test and returns its report. The Kubernetes objects are left in place for later
+/// runs to reuse.
 pub fn run(plan: Plan) -> Result<String> {
     ensure!(
         plan.rate * DOWN_SECONDS <= plan.namespaces * PODS_PER_NAMESPACE,
@@ -93,7 +97,8 @@ pub fn run(plan: Plan) -> Result<String> {
             agents.announce(pod, runs)?;
             anyhow::Ok((pod.address, sent))
         };
-        // Without a limit, a short delay opens so many connections that the API server stops answering.
+        // Limit concurrency. Otherwise a short stall opens so many connections that the API server
+        // stops responding.
         let all = stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * DOWN_SECONDS));
         all.map(change)
             .buffer_unordered(PARALLEL_REQUESTS)
@@ -159,7 +164,8 @@ fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetwork>> {
     let name = |number| format!("member-{number}");
     for (number, node) in (0..count).zip(NODES.iter().cycle()) {
         let pod = member_pod(&name(number), "load", node, &["sleep", "86400"], "");
-        // The scheduler waits for the label of the node, which the kubelet would not.
+        // Use a node selector instead of `nodeName`: the scheduler waits until the node has the
+        // required label, but the kubelet would not wait.
         let pod = pod.replace("nodeName:", "nodeSelector:\n    kubernetes.io/hostname:");
         if cluster.json(&["-n", REAL, "pod", &name(number)]).is_err() {
             Cluster::wait_for("a member pod", TIMEOUT, || {
@@ -197,7 +203,7 @@ fn member_process(network: &PodNetwork) -> Result<u32> {
 /// The times at which each address was added to or removed from a member's roster.
 type RosterEvents = Arc<Mutex<HashMap<Ipv4Addr, Vec<Instant>>>>;
 
-/// Records the kernel's notifications about the roster, in a thread that runs until the program exits.
+/// Records nftables notifications of roster changes, on a thread that runs until the process exits.
 fn watch_roster(network: &PodNetwork) -> Result<RosterEvents> {
     const NFNLGRP_NFTABLES: u32 = 7;
     let mut socket = inside(&network.name, || Ok(Socket::new(NETLINK_NETFILTER)))??;
@@ -208,7 +214,8 @@ fn watch_roster(network: &PodNetwork) -> Result<RosterEvents> {
     std::thread::spawn(move || {
         while let Ok((bytes, _)) = socket.recv_from_full() {
             for attribute in bytes.windows(8).step_by(4) {
-                // An NFTA_DATA_VALUE of four bytes. The keys and values of the maps for Services are longer.
+                // Match a 4-byte NFTA_DATA_VALUE, which is a roster address. The Service maps have
+                // longer keys and values.
                 if let [8, 0, 1, 0, a, b, c, d] = *attribute {
                     lock(&shared)
                         .entry([a, b, c, d].into())

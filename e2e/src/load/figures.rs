@@ -1,17 +1,17 @@
-//! Figures of a run: percentiles of times, and counts of outcomes.
+//! Statistics for load tests: latency percentiles and failure counts.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Times of one kind of event, in order.
+/// A sorted list of measured latencies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Times {
     sorted: Vec<Duration>,
 }
 
 impl Times {
-    /// Takes times in any order.
+    /// Creates the list from unsorted latencies.
     pub fn new(mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
         Self { sorted: times }
@@ -21,19 +21,19 @@ impl Times {
         self.sorted.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether no latencies were recorded.
     pub fn is_empty(&self) -> bool {
         self.sorted.is_empty()
     }
 
-    /// The time by which `per_mille` thousandths of `all` events had happened (nearest rank); `None` when fewer than
-    /// that happened at all.
+    /// Returns the time by which `per_mille` thousandths of `total` expected events had completed
+    /// (nearest rank), or `None` if too few completed.
     pub fn reached(&self, per_mille: usize, all: usize) -> Option<Duration> {
         let rank = all.saturating_mul(per_mille).div_ceil(1000).max(1);
         self.sorted.get(rank - 1).copied()
     }
 
-    /// The time that `per_mille` thousandths of the events did not exceed.
+    /// Returns a latency percentile, specified in thousandths (990 is the 99th percentile).
     pub fn percentile(&self, per_mille: usize) -> Option<Duration> {
         self.reached(per_mille, self.len())
     }
@@ -43,7 +43,7 @@ impl Times {
     }
 }
 
-/// What failed, by reason.
+/// Failure counts by reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Failures {
     by_reason: BTreeMap<String, usize>,
@@ -72,7 +72,7 @@ impl fmt::Display for Failures {
     }
 }
 
-/// A time in milliseconds, or a dash when there is none.
+/// Formats a duration in milliseconds, or a dash for `None`.
 pub fn milliseconds(time: Option<Duration>) -> String {
     time.map_or_else(
         || "–".to_owned(),
@@ -80,12 +80,12 @@ pub fn milliseconds(time: Option<Duration>) -> String {
     )
 }
 
-/// How many of `count` fit into a second when all took `time`.
+/// Returns the rate of `count` events over `time` in events per second, or zero if `time` is zero.
 pub fn per_second(count: usize, time: Duration) -> f64 {
     if time.is_zero() {
         return 0.0;
     }
-    // Exact up to 2⁵³ events.
+    // The cast to `f64` is exact for up to 2⁵³ events.
     count as f64 / time.as_secs_f64()
 }
 

@@ -1,4 +1,4 @@
-//! All simulated members of a run.
+//! Manages all simulated members of a load test.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,52 +17,54 @@ use super::credentials::member_name;
 use super::figures::{Failures, Times};
 use super::member::{Counters, Member, Plan, Report, Shared};
 
-/// Most members of a run: every one has a loopback address of its own below this network's end.
+/// The maximum number of simulated members. Each needs its own loopback address in 127.16.0.0/12.
 pub const MOST_MEMBERS: usize = 1 << 20;
-/// Files that are open besides the members' sockets.
+/// The number of file descriptors reserved in addition to the members' sockets.
 const OTHER_FILES: u64 = 256;
 
 pub struct Orders {
-    /// Where the key servers listen; members spread evenly.
+    /// The key server addresses. Members are distributed evenly across them.
     pub servers: Vec<SocketAddr>,
-    /// One proof for each member.
+    /// The credentials of each member.
     pub credentials: Vec<Credentials>,
     pub key_exchange: KeyExchangeChoice,
-    /// The group they join.
+    /// The ID of the group that the members join.
     pub group_id: u32,
-    /// How many register at a time.
+    /// The maximum number of concurrent registrations.
     pub parallel: usize,
 }
 
-/// How the registrations of all members went.
+/// Registration statistics for all members.
 #[derive(Debug, Clone, Default)]
 pub struct Registrations {
-    /// From the first datagram of the first member to the keys of the last.
+    /// The time from the first member's first datagram until the last member received its keys.
     pub elapsed: Duration,
-    /// Of each member that registered, from its first datagram to its keys.
+    /// The latency of each successful registration, from the first datagram until the keys arrived.
     pub times: Times,
-    /// Those that did not.
+    /// Failed registrations, by reason.
     pub failures: Failures,
-    /// Requests that were sent again.
+    /// The number of retransmitted request datagrams.
     pub repeated: u64,
-    /// Sender-IDs that two members were given. Anything but 0 is a defect.
+    /// The number of duplicate Sender-ID assignments. Any value other than 0 indicates a bug.
     pub shared_sender_ids: usize,
-    /// Sets of traffic keys that members hold. All members of a group hold the same.
+    /// The number of distinct traffic key sets among the members. It should be 1, because a group
+    /// shares its keys.
     pub key_sets: usize,
 }
 
-/// How one rekey reached all members.
+/// Delivery statistics for one rekey.
 #[derive(Debug, Clone, Default)]
 pub struct Rekeyed {
-    /// Of each member that accepted it, from the order to its acknowledgement.
+    /// The time from the rekey request to the acknowledgement, for each member that accepted the
+    /// rekey.
     pub times: Times,
-    /// Members that refused it, by reason.
+    /// The number of members that rejected the rekey, by reason.
     pub refused: Failures,
-    /// Sets of traffic keys that members got.
+    /// The number of distinct traffic key sets that members received.
     pub key_sets: usize,
 }
 
-/// Members that live until this is dropped.
+/// A set of simulated members, stopped on drop.
 pub struct Fleet {
     members: JoinSet<()>,
     reports: mpsc::UnboundedReceiver<Report>,
@@ -73,7 +75,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Makes the members; none registers yet.
+    /// Creates the members without starting their registration.
     pub async fn new(orders: Orders) -> Result<Self> {
         let count = orders.credentials.len();
         ensure!(count <= MOST_MEMBERS, "at most {MOST_MEMBERS} members");
@@ -111,7 +113,7 @@ impl Fleet {
         self.count
     }
 
-    /// Lets all members register, and waits until each has or has given up, for `limit` at most.
+    /// Starts all registrations and waits up to `timeout` for each to succeed or fail.
     pub async fn register(&mut self, limit: Duration) -> Registrations {
         let mut told = Registrations::default();
         let (mut times, mut sender_ids) = (Vec::with_capacity(self.count), BTreeSet::new());
@@ -145,12 +147,13 @@ impl Fleet {
         told
     }
 
-    /// Copies of rekeys that have come to members that had them already.
+    /// Returns the number of duplicate rekeys that members have received.
     pub fn copies(&self) -> u64 {
         self.counters.repeated_rekeys.load(Ordering::Relaxed)
     }
 
-    /// Waits until `wanted` members have accepted a rekey that was ordered at `began`, for `limit` at most.
+    /// Waits until `expected` members have processed the rekey requested at `started`, or until
+    /// `timeout` has elapsed since then.
     pub async fn rekeyed(&mut self, began: Instant, wanted: usize, limit: Duration) -> Rekeyed {
         let mut told = Rekeyed::default();
         let (mut times, mut key_sets) = (Vec::with_capacity(wanted), BTreeSet::new());
@@ -170,26 +173,28 @@ impl Fleet {
         told
     }
 
-    /// The next report, if one comes before `deadline`.
+    /// Returns the next member event, or `None` if none arrives before `deadline`.
     async fn next(&mut self, deadline: Instant) -> Option<Report> {
         let report = tokio::time::timeout_at(deadline.into(), self.reports.recv());
         report.await.ok().flatten()
     }
 
-    /// Ends all members without a word to the key servers, as a power failure would.
+    /// Stops all members without notifying the key servers, as a power failure would.
     pub async fn end(mut self) {
         self.members.shutdown().await;
     }
 }
 
-/// The loopback address of a member: from 127.16.0.0 on, so that key servers and tests keep theirs.
+/// Returns a member's loopback address. Addresses start at 127.16.0.0 to avoid those used by key
+/// servers and tests.
 fn address(index: usize) -> Result<Ipv4Addr> {
     let first = u32::from(Ipv4Addr::new(127, 16, 0, 0));
     let index = u32::try_from(index)?;
     Ok(Ipv4Addr::from(first + index))
 }
 
-/// Raises the number of files this process may open, as far as it may itself.
+/// Raises the soft `RLIMIT_NOFILE` to allow one socket per member. Fails if the hard limit is too
+/// low.
 fn allow_files(members: usize) -> Result<()> {
     let wanted = u64::try_from(members)? + OTHER_FILES;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;

@@ -1,4 +1,5 @@
-//! `getvpn-load growth`: what ten and a hundred times as much costs a real member and real key servers.
+//! Implements `getvpn-load growth`, which measures how the resource usage of a real member and real
+//! key servers scales at 10 and 100 times the size.
 
 mod command_line;
 pub mod operator;
@@ -19,16 +20,18 @@ use crate::rig::Rig;
 
 /// Name of the lab in which a member runs.
 const LAB: &str = "growth";
-/// How long an idle member is watched.
+/// The duration over which an idle member's CPU usage is measured.
 const IDLE: Duration = Duration::from_secs(20);
-/// Rules of one SecurityAssociation, of which the first encrypts.
+/// The maximum number of rules per generated SecurityAssociation. The first rule permits and the
+/// rest deny.
 const RULES: usize = 60;
-/// Registrations at key servers with other groups.
+/// The number of members that register in the runs that vary the number of groups.
 const MEMBERS: usize = 500;
-/// How long all registrations may take.
+/// The timeout for all registrations together.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Measures everything but the operator, and shows each line of the table as soon as it is known. Needs root.
+/// Measures all components except the operator, passing each table row to `print_row` as soon as it
+/// is ready. Requires root.
 pub async fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
     show(
         "| a member of | until registered, ms | idle, ms a second | memory, MB |\n|---|---|---|---|",
@@ -61,7 +64,8 @@ pub async fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
     command_line::run(programs, show)
 }
 
-/// One member with its processor time, that of the programs it runs included, on a machine with so many routes.
+/// Measures one member's memory and CPU time, including child processes, on a host with `routes`
+/// extra routes. Returns a table row.
 fn member(groups: u32, rules: usize, routes: u32) -> Result<String> {
     let rig = Rig::up_text(&resources(groups, rules), LAB, None)?;
     let node = rig.lab.node("m-1")?;
@@ -134,7 +138,8 @@ async fn key_servers(programs: &Path, members: usize, other_groups: u32) -> Resu
     ))
 }
 
-/// So many groups on one key server, each with so many rules, and one member of them all.
+/// Returns the YAML for `groups` groups with `rules` rules each. All groups share one key server
+/// and one member.
 fn resources(groups: u32, rules: usize) -> String {
     let mut text = String::new();
     for group in 0..groups {
@@ -192,7 +197,7 @@ spec:
     text
 }
 
-/// GroupMembers of a group, each for pods of its own.
+/// Returns the YAML for `count` GroupMembers of `group`, each selecting different pods.
 fn members(group: &str, count: usize) -> String {
     let member = |number| {
         format!(

@@ -1,4 +1,5 @@
-//! One simulated member: registers, answers the key server's end of the IKE SA, takes rekeys in and acknowledges them.
+//! A simulated member. It registers, responds when the key server deletes the IKE SA, and receives
+//! and acknowledges rekeys.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -24,61 +25,63 @@ use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, mpsc};
 
-/// Longest datagram.
+/// The maximum UDP datagram size in bytes.
 const LONGEST: usize = 65_535;
-/// How often a member asks again that a key server cannot register now, as while a primary is elected, and after what pause.
+/// The number of retries, and the delay between them, when a key server temporarily cannot register
+/// a member, for example during an election.
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(500);
 
 thread_local! {
-    /// Where datagrams are read to: one for each thread, because one for each member would cost 64 KiB of each.
+    /// The receive buffer. It is shared per thread, because a buffer per member would cost 64 KiB
+    /// each.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; LONGEST]);
 }
 
-/// What a member tells about itself.
+/// An event that a simulated member reports to the fleet.
 #[derive(Debug)]
 pub enum Report {
-    /// It is registered, and holds a policy with keys.
+    /// The member registered and received a policy and keys.
     Registered {
-        /// From its first datagram.
+        /// The time since the member sent its first datagram.
         took: Duration,
         sender_ids: Vec<u32>,
-        /// Fingerprint of all traffic keys it was given.
+        /// The fingerprint of all traffic keys that the member received.
         keys: [u8; 32],
     },
-    /// It is not, and does not try again.
+    /// Registration failed, and the member will not retry.
     Failed(String),
-    /// It accepted a rekey and has acknowledged it.
+    /// The member accepted and acknowledged a rekey.
     Rekeyed {
-        /// When the acknowledgement was sent.
+        /// The time at which the acknowledgement was sent.
         at: Instant,
-        /// Fingerprint of all traffic keys in it.
+        /// The fingerprint of all traffic keys in the rekey.
         keys: [u8; 32],
     },
     RefusedRekey(String),
 }
 
-/// What is counted over all members and not worth a report each.
+/// Counters shared by all members, for events that are not reported individually.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Datagrams of requests that were sent again.
+    /// The number of retransmitted request datagrams.
     pub repeated_requests: AtomicU64,
-    /// Copies of a rekey that came to members that had it.
+    /// The number of duplicate rekeys that members received.
     pub repeated_rekeys: AtomicU64,
 }
 
-/// What all members of a run share.
+/// State shared by all members of a load test.
 #[derive(Clone)]
 pub struct Shared {
-    /// Who may register now.
+    /// Permits that limit the number of concurrent registrations.
     pub permits: Arc<Semaphore>,
     pub reports: mpsc::UnboundedSender<Report>,
     pub counters: Arc<Counters>,
 }
 
-/// Where and how one member registers.
+/// The addresses, identity and registration parameters of one member.
 pub struct Plan {
-    /// Its own address, and a port of it or 0.
+    /// The local address to bind. Port 0 selects an ephemeral port.
     pub local: SocketAddr,
     pub server: SocketAddr,
     pub name: String,
@@ -87,7 +90,7 @@ pub struct Plan {
     pub group_id: u32,
 }
 
-/// A member with its socket.
+/// A simulated member and its UDP socket.
 pub struct Member {
     socket: UdpSocket,
     local: SocketAddr,
@@ -96,7 +99,7 @@ pub struct Member {
     initiator: Option<Initiator>,
     receiver: Option<Receiver>,
     parameters: RegistrationParameters,
-    /// When to ask again, and how often that may still be.
+    /// The time at which to retry the registration, if a retry is scheduled.
     again: Option<Instant>,
     tries: u32,
     began: Instant,
@@ -105,7 +108,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Binds the socket of a member that is not registered.
+    /// Creates an unregistered member and binds its socket.
     pub async fn new(plan: Plan, shared: Shared) -> Result<Self> {
         let socket = UdpSocket::bind(plan.local)
             .await
@@ -140,7 +143,7 @@ impl Member {
         })
     }
 
-    /// Registers when it is its turn, and stays a member until its task is aborted.
+    /// Waits for a permit, registers, and then processes rekeys until the task is aborted.
     pub async fn live(mut self) {
         let mut turn = Arc::clone(&self.shared.permits).acquire_owned().await.ok();
         let Some(config) = self.config.take() else {
@@ -191,7 +194,8 @@ impl Member {
             receiver.handle_timeout(now);
         }
         self.flush(true);
-        // A new request, which leaves with the next ones: it does not count as repeated.
+        // Queue the retry after the flush above, so that this new request is not counted as a
+        // retransmission.
         if self.again.take_if(|at| *at <= now).is_some() {
             let (parameters, initiator) = (self.parameters.clone(), self.initiator.as_mut());
             let asked =
@@ -203,7 +207,7 @@ impl Member {
         self.events(now);
     }
 
-    /// Takes in everything that has arrived.
+    /// Processes all datagrams queued on the socket.
     fn drain(&mut self) {
         BUFFER.with_borrow_mut(|buffer| {
             while let Ok((length, remote)) = self.socket.try_recv_from(buffer) {
@@ -272,7 +276,7 @@ impl Member {
                 Event::Refused(refusal) => self.give_up(format!("refused: {refusal:?}")),
                 Event::Unusable(rule) => self.give_up(format!("unusable policy: {rule}")),
                 Event::Failed(error) if self.receiver.is_none() => self.give_up(error.to_string()),
-                // What was registered stays in force without the IKE SA (RFC 9838 §2.3.3).
+                // The registration remains valid after the IKE SA is closed (RFC 9838 §2.3.3).
                 Event::Failed(_) | Event::Deleted => {
                     self.flush(false);
                     self.initiator = None;
@@ -317,11 +321,11 @@ impl Member {
     }
 
     fn report(&self, report: Report) {
-        // Nobody listens any more: the run is over.
+        // Sending fails only if the receiver was dropped at the end of the run.
         let _ = self.shared.reports.send(report);
     }
 
-    /// Sends what is ready; `repeated` when a timer made it.
+    /// Sends all queued datagrams. Set `is_retransmission` if a timeout produced them.
     fn flush(&mut self, repeated: bool) {
         while let Some(transmit) = self.initiator.as_mut().and_then(Initiator::poll_transmit) {
             if repeated {
@@ -332,14 +336,15 @@ impl Member {
         }
     }
 
-    /// The kernel is asked even when the runtime has not yet seen that the socket is writable. What is lost is
-    /// repeated by the protocol.
+    /// Sends directly on the socket, even if Tokio has not yet marked it writable. Errors are
+    /// ignored because the protocol retransmits.
     fn send(&self, datagram: &[u8], remote: SocketAddr) {
         let _ = SockRef::from(&self.socket).send_to(datagram, &remote.into());
     }
 }
 
-/// The same for all members that hold the same keys, and tells nothing about them.
+/// Returns an order-independent hash of `keys`, so that members' keys can be compared without
+/// revealing them.
 fn fingerprint(keys: &[(Spi, Secret)]) -> [u8; 32] {
     let mut each: Vec<[u8; 32]> = keys
         .iter()

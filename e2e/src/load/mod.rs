@@ -1,11 +1,12 @@
-//! Load on real key servers: thousands of simulated members over real sockets, with the product's own member code.
+//! The `getvpn-load` load generator. It runs thousands of simulated members against real key
+//! servers, using real sockets and the production protocol code.
 //!
-//! It lives here and not in `kubectl-getvpn` because the arrows of the architecture forbid the plugin to know
-//! `gikev2`: who administers groups needs no key exchange, and the plugin stays small. The program is `getvpn-load`.
+//! It is not part of `kubectl-getvpn` because the layering rules forbid the plugin to depend on
+//! `gikev2`. Administering groups needs no key exchange, and this keeps the plugin small.
 //!
-//! Every member is one task with a socket and a loopback address of its own, so that key servers see as many sources
-//! as there are members and count half-open IKE SAs as they would on a network. Members share this machine's
-//! processors with the key servers: a rate measured this way holds for both ends together.
+//! Each member is a task with its own socket and loopback address. Key servers therefore see one
+//! source per member and count half-open IKE SAs as on a real network. Members share this machine's
+//! CPUs with the key servers, so measured rates include the cost of both sides.
 
 pub mod credentials;
 pub mod feed;
@@ -19,7 +20,7 @@ pub mod registrations;
 pub mod rekey;
 pub mod servers;
 
-/// Number of the group that simulated members join.
+/// The ID of the group that simulated members join.
 pub const GROUP_ID: u32 = 8_008;
-/// Its name.
+/// The name of the group that simulated members join.
 pub const GROUP: &str = "load";

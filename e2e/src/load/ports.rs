@@ -1,16 +1,17 @@
-//! Ports that nobody else of the tests takes.
+//! Reserves ports so that concurrent tests do not collide.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 
 use anyhow::{Result, bail};
 
-/// Below the range from which the kernel takes the ports of outgoing connections.
+/// The ports to allocate from, below the kernel's ephemeral port range.
 const RANGE: Range<u16> = 10_000..30_000;
-/// Where a port is marked as taken, by the key servers' own tests as well. No key server has this address.
+/// The address on which a port is bound to reserve it. The key server's own tests use the same
+/// convention, and no key server listens on this address.
 const MARK: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
 
-/// Ports that are ours for as long as this exists.
+/// A set of reserved ports, released on drop.
 #[derive(Default)]
 pub(super) struct Ports {
     marks: Vec<TcpListener>,
@@ -18,7 +19,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Takes one, free for TCP and UDP on every loopback address.
+    /// Reserves a port for both TCP and UDP on every loopback address.
     pub(super) fn take(&mut self) -> Result<u16> {
         let length = u32::from(RANGE.end - RANGE.start);
         let start = u16::try_from(std::process::id().wrapping_mul(97) % length)?;

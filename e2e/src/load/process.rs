@@ -1,21 +1,21 @@
-//! What a process has used, as the kernel counts it.
+//! Reads the CPU and memory usage of processes from `/proc`.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use processes::Stat;
 
-/// Use of processor and memory by one or more processes.
+/// The CPU and memory usage of one or more processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time, in user mode and in the kernel, with that of programs that it ran.
+    /// User and system CPU time, including that of exited child processes.
     pub processor: Duration,
-    /// Resident memory, in octets.
+    /// The resident set size in bytes.
     pub resident: u64,
 }
 
 impl Usage {
-    /// Of the processes with these ids together.
+    /// Returns the combined usage of the processes in `pids`.
     pub fn of(ids: &[u32]) -> Result<Self> {
         let mut usage = Self::default();
         for id in ids {
@@ -33,7 +33,7 @@ impl Usage {
     }
 }
 
-/// The field `VmRSS`, in kibibytes.
+/// Parses the `VmRSS` field and converts it from KiB to bytes.
 fn resident(status: &str) -> Option<u64> {
     let line = status
         .lines()

@@ -1,4 +1,5 @@
-//! `getvpn-load registrations`: how many members a second key servers admit, and at what cost.
+//! Implements `getvpn-load registrations`, which measures the key servers' registration rate and
+//! resource usage.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,26 +18,26 @@ use super::process::Usage;
 use super::servers::{Servers, Terms, Trust};
 use super::{GROUP, GROUP_ID};
 
-/// How long key servers keep an IKE SA that nobody uses (RFC 9838 §2.3.3), and some time for its end.
+/// The key servers' idle timeout for IKE SAs (RFC 9838 §2.3.3), plus time to delete them.
 const IDLE: Duration = Duration::from_secs(13);
-/// How long the primary may take to list members that registered at other key servers.
+/// The timeout for the primary to list members that registered with other key servers.
 const LISTING: Duration = Duration::from_secs(30);
-/// Between two looks at its list.
+/// The interval between polls of the primary's member count.
 const LOOK: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub members: usize,
     pub servers: usize,
-    /// How members prove who they are.
+    /// The members' authentication method.
     pub authentication: Method,
     pub key_exchange: KeyExchangeChoice,
-    /// Members that register at a time.
+    /// The maximum number of concurrent registrations.
     pub parallel: usize,
-    /// How long all registrations may take.
+    /// The timeout for all registrations together.
     pub limit: Duration,
     pub programs: PathBuf,
-    /// Whether to wait for the end of the IKE SAs, to see what a member costs afterwards.
+    /// Whether to wait for the IKE SAs to close and then measure memory usage again.
     pub idle: bool,
 }
 
@@ -45,38 +46,40 @@ pub struct Report {
     pub members: usize,
     pub servers: usize,
     pub registrations: Registrations,
-    /// Members in the list of the primary afterwards.
+    /// The number of members that the primary lists after the run.
     pub listed: usize,
-    /// What the key servers used, together; `None` when their processes are not known.
+    /// The combined resource usage of the key servers, or `None` if their PIDs are unknown.
     pub cost: Option<Cost>,
     /// Warnings in the key servers' logs.
     pub trouble: Vec<String>,
 }
 
-/// What the key servers used, together.
+/// The combined resource usage of the key servers.
 #[derive(Debug, Clone, Copy)]
 pub struct Cost {
-    /// Processor time during the registrations.
+    /// The CPU time used during the registrations.
     pub processor: Duration,
     pub before: u64,
-    /// Resident memory when all had registered and the IKE SAs were still there.
+    /// Resident memory in bytes after all registrations, with the IKE SAs still open.
     pub after: u64,
-    /// Resident memory when the IKE SAs had ended.
+    /// Resident memory in bytes after the IKE SAs have closed.
     pub idle: Option<u64>,
 }
 
-/// Key servers that somebody else has started, with the proofs that they accept.
+/// Externally started key servers, and member credentials that they accept.
 pub struct Foreign {
     pub addresses: Vec<SocketAddr>,
     pub group_id: u32,
-    /// Proofs of members 0 and the following.
+    /// The credentials of each member, by member index.
     pub credentials: Vec<Credentials>,
-    /// Their processes, when they run on this machine.
+    /// The PIDs of the key servers, if they run on this machine.
     pub ids: Vec<u32>,
 }
 
-/// Starts key servers, lets members register, and ends everything.
-/// Fails when the key servers do not serve or the members cannot be made. Members that fail are part of the report.
+/// Starts key servers, registers the members and then stops everything.
+///
+/// Fails if the key servers do not become ready or the members cannot be created. Failed
+/// registrations are listed in the report.
 pub async fn run(plan: &Plan) -> Result<Report> {
     let (servers, fleet, mut report) = register(plan, Terms::default()).await?;
     fleet.end().await;
@@ -84,7 +87,8 @@ pub async fn run(plan: &Plan) -> Result<Report> {
     Ok(report)
 }
 
-/// Starts key servers and lets members register. Both go on running, so the report has no `trouble` yet.
+/// Starts key servers and registers the members, leaving both running. The report's `warnings` are
+/// not collected yet.
 pub(super) async fn register(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet, Report)> {
     let (servers, mut fleet) = begin(plan, terms).await?;
     let mut report = measure(plan, &mut fleet, plan.servers, &servers.ids()).await?;
@@ -92,7 +96,7 @@ pub(super) async fn register(plan: &Plan, terms: Terms) -> Result<(Servers, Flee
     Ok((servers, fleet, report))
 }
 
-/// Lets members register with key servers that run already.
+/// Registers the members with key servers that are already running.
 pub async fn run_at(plan: &Plan, foreign: Foreign) -> Result<Report> {
     let servers = foreign.addresses.len();
     let mut fleet = Fleet::new(Orders {
@@ -108,7 +112,8 @@ pub async fn run_at(plan: &Plan, foreign: Foreign) -> Result<Report> {
     Ok(report)
 }
 
-/// Members in the list of the primary. Others may answer a member a moment before the primary has applied its registration.
+/// Waits until the primary lists `registered` members, and returns its last count. A secondary may
+/// respond to a member before the primary has applied the registration.
 async fn listed(servers: &Servers, registered: usize) -> Result<usize> {
     let deadline = runtime::clock::now() + LISTING;
     loop {
@@ -121,7 +126,7 @@ async fn listed(servers: &Servers, registered: usize) -> Result<usize> {
     }
 }
 
-/// Key servers that serve, and members that have not registered yet. Keys and certificates are made before.
+/// Generates credentials, starts the key servers and creates the unregistered members.
 async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)> {
     let (servers, credentials) = match plan.authentication {
         Method::PreSharedKey => {
@@ -149,7 +154,7 @@ async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)> {
     Ok((servers, fleet))
 }
 
-/// Lets the members register while the key servers' processes are watched.
+/// Registers the members and measures the resource usage of the key server processes.
 async fn measure(plan: &Plan, fleet: &mut Fleet, servers: usize, ids: &[u32]) -> Result<Report> {
     let before = Usage::of(ids)?;
     let registrations = fleet.register(plan.limit).await;
@@ -177,7 +182,7 @@ async fn measure(plan: &Plan, fleet: &mut Fleet, servers: usize, ids: &[u32]) ->
 }
 
 impl Report {
-    /// Whether every member registered, each with Sender-IDs of its own and all with the same keys.
+    /// Returns whether every member registered and received unique Sender-IDs and the same keys.
     pub fn is_clean(&self) -> bool {
         self.registrations.times.len() == self.members
             && self.listed == self.members

@@ -1,4 +1,5 @@
-//! `getvpn-load rekey`: how long a unicast rekey takes to all members and back.
+//! Implements `getvpn-load rekey`, which measures the time until all members have received and
+//! acknowledged a unicast rekey.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -14,33 +15,34 @@ use super::process::Usage;
 use super::registrations::{self, Report as RegistrationReport};
 use super::servers::Terms;
 
-/// How often the primary is asked how many have acknowledged.
+/// The interval between polls of the primary's acknowledgement count.
 const LOOK: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub registrations: registrations::Plan,
-    /// How the group delivers rekeys.
+    /// The group's rekey delivery settings.
     pub terms: Terms,
-    /// Rekeys, one after the other.
+    /// The number of consecutive rekeys.
     pub rekeys: usize,
-    /// From the beginning of one to that of the next; the next never begins before the last is over.
+    /// The time between the starts of consecutive rekeys. A rekey never starts before the previous
+    /// one has finished.
     pub every: Duration,
 }
 
 #[derive(Debug, Clone)]
 pub struct Delivered {
-    /// Members it was for.
+    /// The number of members that the rekey was sent to.
     pub addressed: usize,
-    /// What the members saw.
+    /// Delivery statistics as observed by the members.
     pub members: Rekeyed,
-    /// Copies that came to members that had it already.
+    /// The number of duplicate rekeys that members received.
     pub copies: u64,
-    /// Acknowledgements that the primary had counted, and when it was asked, from the order on.
+    /// Samples of the primary's acknowledgement count, each with the time since the rekey request.
     pub counted: Vec<(Duration, usize)>,
-    /// Processor time of all key servers.
+    /// The combined CPU time of the key servers during the rekey.
     pub processor: Duration,
-    /// Resident memory of all key servers afterwards, in octets.
+    /// The combined resident memory of the key servers after the rekey, in bytes.
     pub resident: u64,
 }
 
@@ -50,8 +52,10 @@ pub struct Report {
     pub rekeys: Vec<Delivered>,
 }
 
-/// Starts key servers, lets members register, rekeys, and ends everything.
-/// Fails when the key servers do not serve, or refuse a rekey. Members that fail are part of the report.
+/// Starts key servers, registers the members, runs the rekeys and then stops everything.
+///
+/// Fails if the key servers do not become ready or reject a rekey. Member failures are listed in
+/// the report.
 pub async fn run(plan: &Plan, mut each: impl FnMut(usize, &Delivered)) -> Result<Report> {
     let (servers, mut fleet, mut registrations) =
         registrations::register(&plan.registrations, plan.terms).await?;
@@ -82,7 +86,8 @@ async fn one(plan: &Plan, client: &Client, fleet: &mut Fleet, ids: &[u32]) -> Re
     let began = runtime::clock::now();
     let request = RekeyRequest {
         replace: true,
-        // A new key encryption key can take more than one message; what is timed here is one.
+        // Keep the KEK, because replacing it can take several messages and this test times a single
+        // message.
         key_encryption_key: false,
     };
     let accepted = client
@@ -105,7 +110,7 @@ async fn one(plan: &Plan, client: &Client, fleet: &mut Fleet, ids: &[u32]) -> Re
     })
 }
 
-/// Asks the primary until the delivery is over, for `limit` at most.
+/// Polls the primary's acknowledgement count until delivery is complete or `timeout` has elapsed.
 async fn count(client: &Client, began: Instant, limit: Duration) -> Vec<(Duration, usize)> {
     let mut seen = Vec::new();
     loop {
@@ -126,7 +131,7 @@ async fn count(client: &Client, began: Instant, limit: Duration) -> Vec<(Duratio
 }
 
 impl Report {
-    /// Whether every member registered, got every rekey and acknowledged it, and all hold the same keys.
+    /// Returns whether every member registered, acknowledged every rekey and holds the same keys.
     pub fn is_clean(&self) -> bool {
         self.registrations.is_clean() && self.rekeys.iter().all(Delivered::is_clean)
     }
@@ -140,7 +145,8 @@ impl Delivered {
             && self.members.key_sets == 1
     }
 
-    /// When the primary had counted `per_mille` thousandths of all acknowledgements, at the latest.
+    /// Returns the time of the first poll at which the primary had `per_mille` thousandths of all
+    /// acknowledgements.
     pub fn acknowledged(&self, per_mille: usize) -> Option<Duration> {
         let wanted = self.addressed.saturating_mul(per_mille).div_ceil(1000);
         let mut looks = self.counted.iter();
@@ -149,7 +155,7 @@ impl Delivered {
             .map(|(at, _)| *at)
     }
 
-    /// Members that never acknowledged, as the primary counts.
+    /// Returns the number of members from which the primary received no acknowledgement.
     pub fn lost(&self) -> usize {
         let counted = self.counted.last().map_or(0, |(_, count)| *count);
         self.addressed.saturating_sub(counted)

@@ -1,4 +1,5 @@
-//! Real key servers for one run: their files, their processes, and the group that members join.
+//! Configures and starts real key server processes for a load test, and creates the group that
+//! members join.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -25,28 +26,28 @@ use super::credentials::{member_name, subject};
 use super::ports::Ports;
 use super::{GROUP, GROUP_ID};
 
-/// Most key servers of a group.
+/// The maximum number of key servers per group.
 const MOST: usize = 8;
-/// How long key servers may take to serve.
+/// The timeout for key servers to become ready.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Between two looks.
+/// The interval between readiness checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How members prove who they are to these key servers.
+/// The keys or CA with which the key servers authenticate members.
 pub enum Trust<'a> {
-    /// These pre-shared keys, of member 0 and the following.
+    /// The pre-shared key of each member, by member index.
     PreSharedKeys(&'a [Vec<u8>]),
     Certificates(&'a Authority),
 }
 
-/// How the group is set up.
+/// The group settings of a load test.
 #[derive(Debug, Clone, Copy)]
 pub struct Terms {
-    /// Members a unicast rekey is sent to at a time.
+    /// The number of members per unicast rekey batch.
     pub batch_size: u32,
-    /// How long an acknowledgement is waited for before the rekey is sent to that member again.
+    /// The time to wait for a member's acknowledgement before retransmitting the rekey.
     pub acknowledgement_timeout: Duration,
-    /// Groups on the same key servers that nobody joins.
+    /// The number of additional groups, without members, on the same key servers.
     pub other_groups: u32,
 }
 
@@ -69,9 +70,10 @@ struct KeyServer {
     admin: SocketAddr,
 }
 
-/// Key servers that run until this is dropped.
+/// A set of running key servers, stopped on drop.
 pub struct Servers {
-    // Dropped from the top: the processes end before their ports and files go.
+    // Fields drop in declaration order, so the processes stop before their ports and files are
+    // released.
     processes: Vec<Daemon>,
     servers: Vec<KeyServer>,
     client: Client,
@@ -80,7 +82,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Starts `count` key servers from the programs in `programs`, and waits until they serve the group.
+    /// Starts `count` key servers from the binary in `bin_dir` and waits until they serve the
+    /// group.
     pub async fn start(
         count: usize,
         programs: &Path,
@@ -114,12 +117,12 @@ impl Servers {
         self.servers.iter().map(|server| server.ike).collect()
     }
 
-    /// The ids of the processes.
+    /// Returns the PIDs of the key servers.
     pub fn ids(&self) -> Vec<u32> {
         self.processes.iter().map(Daemon::id).collect()
     }
 
-    /// The client of the key server that is primary now. While one is being elected it is waited for.
+    /// Returns an admin client for the current primary, waiting if an election is in progress.
     pub async fn primary(&self) -> Result<Client> {
         let deadline = runtime::clock::now() + PATIENCE;
         loop {
@@ -132,7 +135,7 @@ impl Servers {
         }
     }
 
-    /// What the key servers wrote into their logs about trouble: lines with a warning or an error.
+    /// Returns the warning and error lines from the key servers' logs.
     pub fn trouble(&self) -> Vec<String> {
         let mut found = Vec::new();
         for server in &self.servers {
@@ -162,7 +165,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Waits until every key server has the group with its keys.
+    /// Creates the groups and waits until every key server has their keys.
     async fn ready(&mut self, terms: Terms) -> Result<()> {
         let deadline = runtime::clock::now() + PATIENCE;
         let policy = policy(terms)?;
@@ -170,7 +173,7 @@ impl Servers {
         loop {
             self.check_alive()?;
             if !made && self.is_led().await {
-                // An election may come in between.
+                // The request can fail because of a new election, so keep the error and retry.
                 match self.client.put_group(&policy).await {
                     Ok(_) => made = true,
                     Err(error) => refused = format!(": {error}"),
@@ -198,7 +201,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Whether every key server knows the primary.
+    /// Returns whether every key server has a quorum and knows the primary.
     async fn is_led(&self) -> bool {
         for server in &self.servers {
             let client = self.client.clone().at(vec![server.admin.to_string()]);
@@ -212,13 +215,13 @@ impl Servers {
         true
     }
 
-    /// Makes other groups of the same policy, and waits for the keys of each.
+    /// Creates `count` additional groups with the same policy and waits until each has keys.
     async fn add_groups(&self, policy: &GroupPolicy, count: u32) -> Result<()> {
         for number in 1..=count {
             let mut other = policy.clone();
             other.name = format!("{GROUP}-{number}");
             other.group_id = GROUP_ID + number;
-            // Made at once; an RSA key for each would take minutes.
+            // Use Ed25519, because generating an RSA key for each group would take minutes.
             other.rekey.signature = SignatureAlgorithm::Ed25519;
             self.client.put_group(&other).await?;
         }
@@ -233,7 +236,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Whether every key server has a group's keys.
+    /// Returns whether every key server has the keys of `group`.
     async fn is_keyed(&self, group: &str) -> bool {
         for server in &self.servers {
             let client = self.client.clone().at(vec![server.admin.to_string()]);
@@ -249,7 +252,8 @@ impl Servers {
     }
 }
 
-/// One IKE port for all, as members expect, so each has an address of its own.
+/// Assigns names and addresses to `count` key servers. Each gets its own IP address, because
+/// members expect all of them to use the same IKE port.
 fn plan(count: usize, ports: &mut Ports) -> Result<Vec<KeyServer>> {
     let ike = ports.take()?;
     let servers = (0..count).map(|index| {
@@ -263,7 +267,8 @@ fn plan(count: usize, ports: &mut Ports) -> Result<Vec<KeyServer>> {
     servers.collect()
 }
 
-/// Writes every file; a client of the admin API that uses them.
+/// Writes all configuration, key and certificate files, and returns an admin API client that uses
+/// them.
 fn write_all(
     directory: &Path,
     servers: &[KeyServer],
@@ -358,7 +363,7 @@ fn write_all(
             }),
             timing: TimingConfig::default(),
         };
-        // JSON is YAML too.
+        // JSON is valid YAML, so the configuration can be written as JSON.
         let text = serde_json::to_string_pretty(&configuration)?;
         write(directory, &format!("{name}.yaml"), &text)?;
     }
@@ -382,7 +387,7 @@ fn issue(tls: &Authority, directory: &Path, name: &str) -> Result<TlsFiles> {
     Ok(files)
 }
 
-/// The key servers' file with one key for each member.
+/// Renders the key servers' pre-shared key file, with one key per member.
 fn key_file(keys: &[Vec<u8>]) -> String {
     let lines = keys.iter().enumerate().map(|(index, key)| {
         let (name, key) = (member_name(index), hex::encode(key));

@@ -1,4 +1,4 @@
-//! Keys of the first group: replaced by its key servers, and in use at its members.
+//! Test helpers to rekey the lab's first group, evict members and inspect the active key.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,11 @@ use testbed::admin::Admin;
 use super::{LIMIT, Rig};
 
 impl Rig {
-    /// Rekeys the first group as soon as a key server accepts that. Where an election leaves open whether it was done, it is
-    /// asked for again: then there may be two.
-    /// Errors: At the deadline, with what the key servers said.
+    /// Rekeys the first group, retrying until a key server accepts, and returns the new key
+    /// generation.
+    ///
+    /// If an election leaves the outcome unknown, the retry may cause a second rekey. Fails on
+    /// timeout with the key servers' last error.
     pub fn rekey(&self, request: &RekeyRequest) -> Result<u64> {
         let (admin, group) = (Admin::new(&self.name)?, self.group());
         Self::wait_for("the rekey to be committed", LIMIT, || {
@@ -22,9 +24,11 @@ impl Rig {
         })
     }
 
-    /// Rekeys the first group as soon as a key server accepts that, and waits until every member sends with another key.
-    /// Answers how long it took until one accepted.
-    /// Errors: At the deadline, with what the key servers said, or with the member that sends with the old key.
+    /// Rekeys the first group and waits until every member sends with a new key. Returns the time
+    /// until a key server accepted the request.
+    ///
+    /// Fails on timeout with the key servers' last error, or with the name of a member that still
+    /// uses the old key.
     pub fn rekey_and_wait(&self, request: &RekeyRequest) -> Result<Duration> {
         let members = self.members();
         let before = members
@@ -44,9 +48,10 @@ impl Rig {
         Ok(accepted)
     }
 
-    /// Evicts a member from the first group as soon as a key server accepts that. Where an election leaves open whether it was
-    /// done, the list of members tells.
-    /// Errors: At the deadline, with what the key servers said.
+    /// Evicts a member from the first group, retrying until a key server accepts.
+    ///
+    /// If an election leaves the outcome unknown, the member list shows whether the eviction
+    /// succeeded. Fails on timeout with the key servers' last error.
     pub fn evict(&self, member: &str) -> Result<()> {
         let (admin, group) = (Admin::new(&self.name)?, self.group());
         let request = EvictRequest {
@@ -67,7 +72,7 @@ impl Rig {
         })
     }
 
-    /// The SPI a member sends with now.
+    /// Returns the SPI that a member currently uses for sending.
     pub fn active_spi(&self, name: &str) -> Result<Option<String>> {
         let status = self.member(name)?;
         let keys = status["groups"][0]["trafficKeys"].as_array();

@@ -1,4 +1,4 @@
-//! Processes of a lab: killed, and started again.
+//! Test helpers to kill and restart the processes of a lab.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -20,15 +20,16 @@ impl Rig {
             .try_for_each(|node| self.kill(&node.name))
     }
 
-    /// Starts a killed node again, and waits for nothing.
+    /// Restarts a killed node without waiting for it to become ready.
     pub fn start(&mut self, node: &str) -> Result<()> {
         Ok(node_control::start(self.lab.node_mut(node)?)?)
     }
 
-    /// Starts a killed node again and waits until it serves.
+    /// Restarts a killed node and waits until it is ready.
     pub fn heal(&mut self, node: &str) -> Result<()> {
         match node_control::heal(&mut self.lab, node) {
-            // The lab's limit is for a person who waits; a test has more time.
+            // The lab's timeout is meant for interactive use, so keep waiting with the longer test
+            // timeout.
             Err(LabError::Deadline { .. }) => {
                 Ok(node_control::wait_serving(&self.lab, node, LIMIT)?)
             }
@@ -36,7 +37,7 @@ impl Rig {
         }
     }
 
-    /// Starts a killed member, again if need be, until its state is as wanted.
+    /// Restarts a killed member, repeatedly if necessary, until its status satisfies `predicate`.
     pub fn start_until(
         &mut self,
         member: &str,
@@ -44,7 +45,8 @@ impl Rig {
         wanted: impl Fn(&Value) -> bool,
     ) -> Result<()> {
         Self::wait_for(what, LIMIT, || {
-            // The kernel may keep the killed process's port for a moment.
+            // Startup can fail while the kernel still holds the killed process's port, so start the
+            // member again if it has exited.
             if !self.lab.node(member)?.is_running() {
                 self.start(member)?;
             }

@@ -1,28 +1,29 @@
-//! The text of examples, which tests vary.
+//! Loads the example manifests and derives variants of them for tests.
 
 use super::example;
 
-/// An example's text.
+/// Reads the file `name` from `examples/`.
 ///
 /// # Panics
-/// When there is no example of this name.
+/// Panics if the example does not exist.
 pub fn text_of(name: &str) -> String {
     std::fs::read_to_string(example(name))
         .unwrap_or_else(|error| panic!("examples/{name}: {error}"))
 }
 
-/// The quickstart, with rules that encrypt everything and not only what goes between members.
+/// Returns the quickstart manifest with rules that encrypt all traffic, not only traffic between
+/// members.
 pub fn encrypt_everything() -> String {
     text_of("quickstart.yaml")
         .replace("source: 10.1.0.0/16", "source: 0.0.0.0/0")
         .replace("destination: 10.1.0.0/16", "destination: 0.0.0.0/0")
 }
 
-/// The quickstart's group and rules as in `text`, with these GroupMembers instead of its own: name, how many members the
-/// lab makes of it, and further lines of its `spec`.
+/// Replaces the GroupMember at the end of the quickstart manifest `text` with `members`. Each entry
+/// holds a name, the number of lab members and extra `spec` lines.
 ///
 /// # Panics
-/// When `text` is one object alone.
+/// Panics if `text` contains only one object.
 pub fn with_members(text: &str, members: &[(&str, u32, &str)]) -> String {
     let (rest, _) = text
         .rsplit_once("---\n")

@@ -1,4 +1,5 @@
-//! The rules, and a judge who sees everything: what is committed, what is on the wire, what members install.
+//! The simulation's invariants and their checker, which observes every commit, every datagram and
+//! every key that a member installs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -16,51 +17,54 @@ use super::policy::denies;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// One key and nonce, one ciphertext: of packets, of rekeys, of IKE SAs.
+    /// A key and nonce pair is never used for two different ciphertexts, whether in ESP packets,
+    /// rekeys or IKE SAs.
     NonceOnce,
-    /// One Sender-ID under one key, one life of one member.
+    /// For each key, a Sender-ID belongs to only one incarnation of one member.
     SenderIdOnce,
-    /// One Message ID of a Rekey SA, one message.
+    /// Each Message ID of a Rekey SA is used for only one message.
     MessageIdOnce,
-    /// A rekey on the wire is a committed one, octet by octet.
+    /// Every transmitted rekey is byte-identical to a committed rekey.
     CommitBeforeWire,
-    /// A key that a member holds was committed.
+    /// Every key that a member holds has been committed.
     KeyCommitted,
-    /// Every key server comes to the same outcome of a command.
+    /// Applying a command has the same outcome on every key server.
     OneOutcome,
-    /// Nothing leaves unencrypted but what an explicit deny of the policy names.
+    /// Only packets that match an explicit deny rule are sent unencrypted.
     NothingInClear,
-    /// No packet is sealed with a key that has ended.
+    /// No packet is sealed with an expired key.
     KeyInItsTime,
-    /// A member that was evicted holds no key that came afterwards.
+    /// An evicted member holds no key created after its eviction.
     EvictedHoldsNothingNew,
-    /// After all faults every member sends with the same key.
+    /// Once all faults have ended, every member eventually sends with the same key.
     Converges,
-    /// After all faults no packet is lost.
+    /// Once the group has recovered from all faults, no packet is lost.
     NothingLost,
 }
 
-/// A rule was broken.
+/// An invariant violation found by the simulation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed}, {:.3} s: {rule:?}: {how}", at.as_secs_f64())]
 pub struct Violation {
-    /// The seed of the world.
+    /// The seed that reproduces the violation.
     pub seed: u64,
     pub rule: Rule,
-    /// When, since the start of the world.
+    /// The simulated time since the start of the run.
     pub at: Duration,
     pub how: String,
 }
 
-/// What the judge reports: the world adds seed and time.
+/// A violated invariant and a description. The simulation adds the seed and time to form a
+/// `Violation`.
 pub(super) type Broken = (Rule, String);
 
-/// Tolerance of [`Rule::KeyInItsTime`]: a member counts a key's life from when the message reached it.
+/// The tolerance for [`Invariant::KeyInItsTime`], needed because a member counts a key's lifetime
+/// from when it received the key.
 const LATE: Duration = Duration::from_secs(8);
 
-/// Octets of an IKE header.
+/// The length of an IKE header in bytes.
 const IKE_HEADER: usize = 28;
-/// Payload types: encrypted, encrypted fragment (RFC 7296 §3.14, RFC 7383 §2.5).
+/// The Encrypted and Encrypted Fragment payload types (RFC 7296 §3.14, RFC 7383 §2.5).
 const SK: u8 = 46;
 const SKF: u8 = 53;
 /// The exchange type of GSA_REKEY (RFC 9838 §6).
@@ -68,28 +72,30 @@ pub(super) const GSA_REKEY: u8 = 41;
 
 type Digest = [u8; 32];
 
-/// The SPI and the first bytes of a traffic key. Restored key servers may give a new key the SPI of an old one.
+/// The SPI and first bytes of a traffic key. The SPI alone is ambiguous, because restored key
+/// servers may reuse it for a new key.
 type KeyId = (u32, [u8; 16]);
 
-/// Who may hold a Sender-ID: a site in one of its lives.
+/// The holder of a Sender-ID: a site index and that site's restart count.
 type Life = (usize, u32);
 
 #[derive(Clone, Copy)]
 struct Key {
-    /// Number of the commit that added it.
+    /// The sequence number of the commit that added the key.
     introduced: usize,
-    /// When it ends, by the group's time.
+    /// The key's expiry in log time.
     ends: LogTime,
-    /// The latest instant that this ever was. When no key server ran, their wall clocks say how much time has passed, and
-    /// clocks that are slow give keys a longer life.
+    /// The latest simulated instant that the key's expiry has ever mapped to. Key servers estimate
+    /// a total outage from their wall clocks, so slow clocks extend a key's lifetime.
     end: Instant,
 }
 
 #[derive(Default)]
 pub(super) struct Audit {
-    /// What the administrator wants.
+    /// The policy that the administrator configured.
     pub(super) policy: Option<GroupPolicy>,
-    /// For how long all key servers stood still: whoever hears from them afterwards uses keys for so much longer.
+    /// The total time for which all key servers were suspended. Members that get keys afterwards
+    /// use them for that much longer.
     pub(super) stood_still: Duration,
     packets: HashMap<(KeyId, u64), Digest>,
     messages: HashMap<([u8; 16], u8, u64), Digest>,
@@ -108,8 +114,8 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    /// Records that a key server applied the entry at `index`, and returns whether it was the first to do so. `life_left`
-    /// converts a time of the log.
+    /// Records that a key server applied the entry at `index`, and returns whether it was the first
+    /// to do so. `to_instant` converts log time to simulated time.
     pub(super) fn applied(
         &mut self,
         index: usize,
@@ -154,7 +160,7 @@ impl Audit {
         life_left: impl Fn(LogTime) -> Instant,
     ) -> Result<(), Broken> {
         for key in &rekey.traffic_keys {
-            // A reset skips SPIs with empty keys.
+            // Ignore empty keys, which a key reset uses only to skip SPIs.
             let Some(bytes) = key.keying_material.as_bytes().first_chunk() else {
                 continue;
             };
@@ -182,7 +188,8 @@ impl Audit {
             .collect();
         let number = message.datagrams.first().map_or(0, |it| word(it, 20));
         let known = self.rekeys.entry((message.spi.0, number)).or_default();
-        // A second restore of one snapshot repeats the reset message, whose IV depends on its content.
+        // Restoring the same snapshot twice reuses the reset Message ID. This is allowed because
+        // that message's IV depends on its content.
         if !known.is_empty() && *known != digests && number != RESET_MESSAGE_ID {
             let how = format!("entry {index}: Message ID {number} was used before");
             return Err((Rule::MessageIdOnce, how));
@@ -191,7 +198,7 @@ impl Audit {
         Ok(())
     }
 
-    /// A key server that goes on alone takes an entry of its own for committed.
+    /// Records an entry that a split-brain key server treats as committed in its own log.
     pub(super) fn forked(
         &mut self,
         index: usize,
@@ -207,7 +214,8 @@ impl Audit {
         }
     }
 
-    /// Records that `site` is evicted after the entry at `index`. Returns whether it was not before.
+    /// Records that `site` is evicted as of the entry at `index`. Returns whether the eviction is
+    /// new.
     pub(super) fn evicted(&mut self, site: usize, index: usize) -> bool {
         let new = !self.is_evicted(site);
         self.evicted.entry(site).or_insert((index, self.commits));
@@ -215,19 +223,19 @@ impl Audit {
         new
     }
 
-    /// Whether the eviction of a site is committed.
+    /// Returns whether the eviction of `site` is committed.
     pub(super) fn is_evicted(&self, site: usize) -> bool {
         self.evicted.contains_key(&site)
     }
 
-    /// Whether a key came after the eviction of a site.
+    /// Returns whether the key of `association` was created after `site` was evicted.
     pub(super) fn is_newer(&self, site: usize, association: &SecurityAssociation) -> bool {
         let key = self.keys.get(&key_id(association));
         key.zip(self.evicted.get(&site))
             .is_some_and(|(key, (_, commit))| key.introduced > *commit)
     }
 
-    /// A datagram of the control plane leaves a host.
+    /// Checks an outgoing IKE message: a rekey must be committed, and its nonce must not be reused.
     pub(super) fn message(&mut self, octets: &[u8]) -> Result<(), Broken> {
         let Some((header, rest)) = octets.split_at_checked(IKE_HEADER) else {
             return Ok(());
@@ -264,7 +272,7 @@ impl Audit {
         Ok(())
     }
 
-    /// A packet leaves a site unencrypted.
+    /// Checks that a packet sent unencrypted matches an explicit deny rule.
     pub(super) fn clear(&self, packet: &[u8]) -> Result<(), Broken> {
         let denied = self.policy.as_ref().map(|policy| denies(policy, packet));
         if denied == Some(true) {
@@ -274,7 +282,7 @@ impl Audit {
         Err((Rule::NothingInClear, how))
     }
 
-    /// A sealed packet leaves a site.
+    /// Checks that an outgoing ESP packet has a unique nonce and uses a committed, unexpired key.
     pub(super) fn sealed(
         &mut self,
         site: usize,
@@ -305,7 +313,8 @@ impl Audit {
         }
     }
 
-    /// A site installs keys.
+    /// Checks that the keys a site installs are committed, predate any eviction of the site, and
+    /// have unique Sender-IDs.
     pub(super) fn installed(
         &mut self,
         site: usize,

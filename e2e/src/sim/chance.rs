@@ -1,15 +1,16 @@
-//! Random decisions and random octets, all from the seed.
+//! Seeded random number generation for the simulation.
 
 use std::time::Duration;
 
 use gikev2::Entropy;
 
-/// A stream of random numbers (SplitMix64): good enough to choose faults, and repeatable everywhere.
+/// A SplitMix64 generator. It is adequate for choosing faults and reproducible on every platform.
 #[derive(Clone)]
 pub(super) struct Chance(u64);
 
 impl Chance {
-    /// The stream of a seed for one purpose, so that more draws here do not change what happens there.
+    /// Creates a generator for `seed`. Each `stream` has its own sequence, so extra draws from one
+    /// stream do not affect another.
     pub(super) fn new(seed: u64, purpose: u64) -> Self {
         let mut chance = Self(seed ^ purpose.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         chance.next();
@@ -24,23 +25,23 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number in `0..bound`. `bound` must not be 0.
     pub(super) fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.next() % bound as u64).unwrap_or(0)
     }
 
-    /// True this many times of a thousand.
+    /// Returns `true` with a probability of `per_mille` in 1,000.
     pub(super) fn per_mille(&mut self, of_thousand: u64) -> bool {
         self.next() % 1000 < of_thousand
     }
 
-    /// A time from `least` to `most`.
+    /// Returns a random duration between `min` and `max`.
     pub(super) fn between(&mut self, least: Duration, most: Duration) -> Duration {
         let span = u64::try_from(most.saturating_sub(least).as_micros()).unwrap_or(u64::MAX);
         least + Duration::from_micros(self.next() % span.max(1))
     }
 
-    /// Milliseconds from `least` to `most`.
+    /// Returns a random duration between `min` and `max` milliseconds.
     pub(super) fn millis(&mut self, least: u64, most: u64) -> Duration {
         self.between(Duration::from_millis(least), Duration::from_millis(most))
     }

@@ -1,36 +1,36 @@
-//! A clock that runs fast or slow.
+//! A simulated clock with drift.
 
 use std::time::{Duration, Instant};
 
-/// What a right clock counts in a second, in microseconds.
+/// The rate of a clock without drift, in microseconds per second.
 const RIGHT: u64 = 1_000_000;
 
-/// The clock of a machine, which was right when the world began.
+/// A host's drifting clock, which is exact at the start of the simulation.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     start: Instant,
-    /// Microseconds it counts in a second; not 0.
+    /// The clock's rate in microseconds per simulated second. Must not be 0.
     pub(super) rate: u64,
 }
 
 impl Clock {
-    /// One that is right.
+    /// Creates a clock without drift.
     pub(super) fn new(start: Instant) -> Self {
         Self { start, rate: RIGHT }
     }
 
-    /// What it shows at `now`.
+    /// Returns this clock's reading at simulation time `now`.
     pub(super) fn shows(&self, now: Instant) -> Instant {
         self.start + scale(now - self.start, self.rate, RIGHT)
     }
 
-    /// The first moment at which it shows `time`.
+    /// Returns the earliest simulation time at which this clock reads `time`.
     pub(super) fn when(&self, time: Instant) -> Instant {
         self.start + scale(time - self.start, RIGHT, self.rate)
     }
 }
 
-/// `span` times `by` through `through`, in whole nanoseconds, rounded up.
+/// Returns `span * numerator / denominator`, rounded up to whole nanoseconds.
 fn scale(span: Duration, by: u64, through: u64) -> Duration {
     let nanoseconds = (span.as_nanos() * u128::from(by)).div_ceil(u128::from(through));
     Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX))
@@ -50,7 +50,7 @@ mod tests {
         assert_eq!(clock.shows(day), day + Duration::from_millis(8_640));
         clock.rate = RIGHT - 100;
         assert_eq!(clock.shows(day), day - Duration::from_millis(8_640));
-        // Whoever wakes when the clock shows a time sees that time.
+        // Rounding must not make a timer fire before its local deadline.
         assert!(clock.shows(clock.when(day)) >= day);
     }
 }

@@ -1,5 +1,7 @@
-//! A consensus without its protocol: it orders commands, keeps what a majority has, and makes everything happen that
-//! its users must be able to bear: late answers, answers that never come, leaders that do not know that they are none.
+//! An abstract model of Raft that exchanges no messages.
+//!
+//! It orders commands and keeps those stored by a majority. It also produces the failures that key
+//! servers must tolerate: delayed responses, lost responses and stale leaders.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,73 +12,76 @@ use keyserver_core::state::command::CommandKey;
 
 use super::chance::Chance;
 
-/// How long a leader without a majority still believes in itself, at most.
+/// The maximum time for which a leader that has lost its majority keeps acting as leader.
 const LEASE: Duration = Duration::from_millis(1_500);
 
-/// Whether two key servers run and speak with each other both ways, for every pair.
+/// A matrix that records, for each pair of key servers, whether both are running and can reach each
+/// other.
 pub(super) type Links = Vec<Vec<bool>>;
 
 /// The state of a key server that elections and proposals depend on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Standing {
-    /// Whether it is a witness in an election.
+    /// Whether the key server's state is known to be current, which makes it a witness in
+    /// elections.
     pub(super) current: bool,
-    /// The term in which it believes to be the primary.
+    /// The term in which the key server considers itself primary, if any.
     pub(super) primary_in: Option<u64>,
-    /// Whether it lets commands of secondaries into the log.
+    /// Whether the key server accepts commands proposed by secondaries.
     pub(super) accepts_commands: bool,
-    /// Entries that it has applied.
+    /// The number of log entries that the key server has applied.
     pub(super) applied: usize,
 }
 
-/// A command that is to be committed.
+/// A proposed command that is not yet committed.
 struct Pending {
     due: Instant,
     proposer: usize,
     term: u64,
-    /// The term in which the proposer believed to be the primary.
+    /// The term in which the proposer considered itself primary, if any.
     primary_in: Option<u64>,
     key: CommandKey,
     octets: Vec<u8>,
-    /// Whether the proposer is told when it fails.
+    /// Whether the proposer is notified if the proposal fails.
     told: bool,
 }
 
-/// What one key server has of the log.
+/// The replication state of one key server's log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Copy {
-    /// Entries on its disk.
+    /// The number of entries on the key server's disk.
     pub(super) stored: usize,
-    /// Entries it knows to be committed and may apply.
+    /// The number of entries that the key server knows are committed and may apply.
     pub(super) known: usize,
-    /// Whether it counts: not while its disk is new and it is catching up.
+    /// Whether the key server is a voter. It is not while catching up with an empty disk.
     pub(super) votes: bool,
-    /// Whether it has applied entries that restored key servers removed from the log.
+    /// Whether the key server has applied entries that a restore removed from the log.
     pub(super) diverged: bool,
-    /// When it learns more.
+    /// The time at which this replica next catches up with the leader.
     learns: Option<Instant>,
 }
 
-/// Something a key server is to be told.
+/// A notification from the consensus model to a key server.
 pub(super) enum News {
     Role(usize, Role, u64),
     Failed(usize, CommandKey),
-    /// Restored key servers elected a leader that has only this many entries.
+    /// The log was truncated to this length, because restored key servers elected a leader with a
+    /// shorter log.
     Truncated(usize),
-    /// This key server has heard from a leader whose log contradicts its own.
+    /// The given key server was contacted by a leader whose log conflicts with its own.
     Diverged(usize),
 }
 
-/// The log, its copies, and who leads.
+/// The simulated Raft cluster: its log, replicas and leader.
 #[derive(Default)]
 pub(super) struct Consensus {
     pub(super) log: Vec<Vec<u8>>,
     pub(super) copies: Vec<Copy>,
     pub(super) leader: Option<usize>,
-    /// Whom each key server was told to lead; nobody where no quorum is reached.
+    /// The leader last announced to each key server, or `None` if that key server has no quorum.
     followed: Vec<Option<usize>>,
     pub(super) term: u64,
-    /// Whether enough witnesses took part in the last election.
+    /// Whether enough witnesses (key servers with current state) voted in the last election.
     pub(super) witnessed: bool,
     pub(super) elections: u64,
     pub(super) unknown: u64,
@@ -100,7 +105,7 @@ impl Consensus {
         }
     }
 
-    /// The voters that `one` speaks with both ways, itself among them, when they are a majority.
+    /// Returns the voters connected to `server`, including itself, if they form a majority.
     fn majority(&self, one: usize) -> Option<Vec<usize>> {
         let with: Vec<usize> = (0..self.copies.len())
             .filter(|other| self.copies[*other].votes && self.links[one][*other])
@@ -108,7 +113,7 @@ impl Consensus {
         (with.contains(&one) && with.len() * 2 > self.copies.len()).then_some(with)
     }
 
-    /// Looks at who leads.
+    /// Deposes a leader without a majority, and schedules role changes, elections and replication.
     fn observe(&mut self, now: Instant, chance: &mut Chance) {
         if let Some(leader) = self.leader
             && self.majority(leader).is_none()
@@ -127,7 +132,7 @@ impl Consensus {
                     let told = now + chance.millis(0, 400);
                     self.tell(told, one, heard, Role::Secondary { primary });
                 }
-                // It may not notice for a while.
+                // A key server may take up to one lease period to detect that it has lost quorum.
                 None => {
                     let notices = now + chance.between(Duration::ZERO, LEASE);
                     self.tell(notices, one, heard, Role::NoQuorum);
@@ -138,7 +143,7 @@ impl Consensus {
         if self.leader.is_none() && self.election.is_none() && possible() {
             self.election = Some(now + LEASE + chance.millis(0, 1_500));
         }
-        // Who is linked with the leader learns what is committed.
+        // Schedule replication to lagging key servers that are connected to the leader.
         if let Some(leader) = self.leader {
             for one in 0..self.copies.len() {
                 let copy = &mut self.copies[one];
@@ -151,7 +156,7 @@ impl Consensus {
         }
     }
 
-    /// Tells a key server what it is; what it has not heard yet counts no more.
+    /// Schedules a role change for `server`, replacing any role change not yet delivered to it.
     fn tell(&mut self, at: Instant, one: usize, followed: Option<usize>, role: Role) {
         self.news
             .retain(|(_, news)| !matches!(news, News::Role(other, ..) if *other == one));
@@ -160,7 +165,7 @@ impl Consensus {
     }
 
     fn elect(&mut self, now: Instant, chance: &mut Chance) -> Option<News> {
-        // Whoever has the most among a majority has everything that was committed, unless disks were restored.
+        // The longest log in a majority contains every committed entry, unless disks were restored.
         let candidates: Vec<usize> = (0..self.copies.len())
             .filter(|one| {
                 let with = self.majority(*one);
@@ -200,7 +205,7 @@ impl Consensus {
         News::Truncated(length)
     }
 
-    /// Takes a command in. Whether it comes into the log shows later, if ever.
+    /// Queues a proposed command. The result is decided later and may never be reported.
     pub(super) fn propose(
         &mut self,
         now: Instant,
@@ -227,7 +232,7 @@ impl Consensus {
         pending.chain(news).chain(learns).chain(self.election).min()
     }
 
-    /// Does what is due; what key servers are to be told.
+    /// Processes everything due at `now` and returns the events to deliver to the key servers.
     pub(super) fn advance(
         &mut self,
         now: Instant,
@@ -287,7 +292,7 @@ impl Consensus {
         };
         self.log.push(pending.octets);
         let length = self.log.len();
-        // At least a majority has it; who else does is chance.
+        // Store the entry on a random subset of the voters that is at least a majority.
         let needed = self.copies.len() / 2 + 1;
         let mut holders: Vec<usize> = majority.into_iter().filter(|one| *one != leader).collect();
         while holders.len() + 1 > needed && chance.per_mille(300) {
@@ -298,7 +303,7 @@ impl Consensus {
         }
         self.copies[leader].known = length;
         if chance.per_mille(60) {
-            // The answer is lost: the proposer believes that it failed.
+            // Simulate a lost response: the command is committed, but the proposer sees a failure.
             self.unknown += 1;
             return Some(News::Failed(pending.proposer, pending.key));
         }
@@ -306,12 +311,12 @@ impl Consensus {
         None
     }
 
-    /// A key server's disk is new and empty.
+    /// Resets the replica of a key server that has lost its disk.
     pub(super) fn disk_lost(&mut self, one: usize) {
         self.copies[one] = Copy::default();
     }
 
-    /// Puts a key server's log back to `copy`, from an earlier time.
+    /// Rolls a key server's log back to the earlier state `replica`.
     pub(super) fn restore(&mut self, one: usize, copy: Copy) {
         self.copies[one] = Copy {
             learns: None,

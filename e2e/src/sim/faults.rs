@@ -1,5 +1,7 @@
-//! What goes wrong, and when it is over. Each seed switches whole kinds of faults on or off: a world in which everything
-//! fails all the time gets nowhere, and one in which one kind fails often finds what others hide.
+//! Faults and their schedule.
+//!
+//! Each seed enables a random subset of the fault kinds (swarm testing). With all kinds enabled the
+//! system makes no progress, and a few frequent kinds expose bugs that other faults would mask.
 
 use std::time::{Duration, Instant};
 
@@ -9,40 +11,40 @@ use super::network::Host;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The network loses, repeats and delays.
+    /// The network starts to drop, duplicate and delay datagrams.
     Weather,
-    /// It is fine again.
+    /// The network stops dropping, duplicating and delaying datagrams.
     Fair,
-    /// Some hosts are apart from the others.
+    /// A random subset of the hosts is partitioned from the rest.
     Partition,
     Together,
-    /// One way between two hosts carries nothing.
+    /// All traffic from the first host to the second is dropped.
     Cut(Host, Host),
     Mend(Host, Host),
-    /// A key server's process or machine ends.
+    /// A key server's process or host crashes.
     Crash(usize),
     Restart(usize),
-    /// A key server's disk is lost, and it starts with an empty one.
+    /// A key server restarts with an empty disk.
     LoseDisk(usize),
-    /// The disks of all key servers are saved.
+    /// The disks of all key servers are backed up.
     Backup,
-    /// This many key servers, counted from `first`, start from the last backup.
+    /// `count` key servers, starting at index `first`, restart from the last backup.
     Restore {
         first: usize,
         count: usize,
     },
-    /// A key server stands still for a while, and does not know it.
+    /// A key server process is frozen for the given duration without being notified.
     FreezeServer(usize, Duration),
-    /// All key servers' machines stand still for a while, and their clocks with them, as virtual machines do that are saved.
-    /// Afterwards their wall clocks are set right, or are not.
+    /// All key server hosts and their clocks are suspended for the given duration, like saved VMs.
+    /// The flag selects whether their wall clocks are corrected afterwards.
     StandStill(Duration, bool),
     /// A key server's wall clock jumps ahead.
     Clock(usize, u64),
-    /// A member starts again.
+    /// A member restarts.
     RestartMember(usize),
-    /// A member stands still for a while.
+    /// A member process is frozen for the given duration.
     FreezeMember(usize, Duration),
-    /// An administrator asks for a rekey.
+    /// An administrator requests a rekey.
     Rekey {
         /// Whether all keys are replaced.
         replace: bool,
@@ -51,25 +53,26 @@ pub(super) enum Fault {
     Evict(usize),
 }
 
-/// Kinds that a seed switches on or off, and four of them.
+/// The number of fault kinds that a seed can enable. The constants below are the indices of four of
+/// these kinds.
 const KINDS: usize = 12;
 const CRASH: usize = 3;
 const DISK: usize = 4;
 const CLOCK: usize = 6;
 const RESTORE: usize = 10;
-/// Time between two faults, in milliseconds.
+/// The minimum and maximum time between faults, in milliseconds.
 const PAUSE_MS: (u64, u64) = (500, 9_000);
-/// How long a fault lasts, in milliseconds.
+/// The minimum and maximum duration of a fault, in milliseconds.
 const LASTING_MS: (u64, u64) = (500, 20_000);
 
-/// What is still to come.
+/// The faults that have yet to be injected.
 #[derive(Default)]
 pub(super) struct Schedule {
     coming: Vec<(Instant, Fault)>,
 }
 
 impl Schedule {
-    /// The faults of a world between `from` and `until`.
+    /// Generates a random schedule of faults between `from` and `until`.
     pub(super) fn new(
         chance: &mut Chance,
         from: Instant,
@@ -78,9 +81,9 @@ impl Schedule {
         sites: usize,
     ) -> Self {
         let mut on: Vec<bool> = (0..KINDS).map(|_| chance.per_mille(550)).collect();
-        // A wall clock that is set while key servers run changes nothing. One that is wrong by hours when they start is
-        // a documented limit: how long nobody ran is known from wall clocks alone, and keys then end early or late by
-        // what they are wrong.
+        // Never combine clock jumps with key server restarts. A jump is harmless while key servers
+        // run. But after a total outage they derive the downtime from their wall clocks, so a clock
+        // error shifts key expiry by the same amount. This is a documented limitation.
         if on[CLOCK] {
             if chance.per_mille(500) {
                 on[CRASH] = false;
@@ -108,9 +111,11 @@ impl Schedule {
         Self { coming }
     }
 
-    /// The accidents of a day: the wall clocks of the key servers drift apart, each key server is gone for an hour, so
-    /// that the primary is among them, the network is bad for an hour, and members start again, one while it reaches no
-    /// key server.
+    /// Returns the fixed schedule for the 24-hour simulation.
+    ///
+    /// The key servers' wall clocks drift apart. Each key server, including the primary, is down
+    /// for an hour. The network is degraded for an hour. Two members restart, one of them while it
+    /// cannot reach any key server.
     pub(super) fn day(start: Instant, servers: usize) -> Self {
         let at = |hour: u32, minute: u64| start + HOUR * hour + Duration::from_secs(60 * minute);
         let mut coming = Vec::new();
@@ -138,7 +143,7 @@ impl Schedule {
         self.coming.last().map(|(at, _)| *at)
     }
 
-    /// The next fault that is due.
+    /// Removes and returns the next fault that is due at `now`.
     pub(super) fn next(&mut self, now: Instant) -> Option<Fault> {
         self.coming
             .pop_if(|(at, _)| *at <= now)
@@ -186,7 +191,8 @@ fn add(
             }
             let (first, count) = (server, [1, 2, servers][chance.below(3)].min(servers));
             if count < servers && chance.per_mille(400) {
-                // The next key server is not there to tell the restored ones what they lack.
+                // Freeze the next key server, so that it cannot send the restored key servers their
+                // missing entries.
                 let next = (first + count) % servers;
                 let frozen = chance.millis(LASTING_MS.0, LASTING_MS.1);
                 coming.push((over, Fault::FreezeServer(next, frozen)));

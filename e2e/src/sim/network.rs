@@ -1,4 +1,4 @@
-//! Datagrams under way.
+//! The simulated network and its in-flight datagrams.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,16 +10,16 @@ use super::chance::Chance;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Host {
-    /// A key server, by number.
+    /// A key server, by index.
     Server(usize),
-    /// A site with one member, by number.
+    /// A site with one member, by index.
     Site(usize),
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Load {
     Message(Transmit),
-    /// ESP between the addresses of two sites.
+    /// An ESP packet between two sites.
     Packet {
         /// Traffic class of the outer header.
         class: u8,
@@ -27,7 +27,7 @@ pub(super) enum Load {
     },
 }
 
-/// A datagram under way.
+/// A datagram in transit between two hosts.
 #[derive(Clone, Debug)]
 pub(super) struct Flight {
     pub(super) from: Host,
@@ -35,13 +35,13 @@ pub(super) struct Flight {
     pub(super) load: Load,
 }
 
-/// How bad the network is, all of a thousand.
+/// The network's loss, duplication and delay probabilities, in thousandths.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Weather {
     pub(super) lost: u64,
     pub(super) repeated: u64,
     pub(super) late: u64,
-    /// How late at most.
+    /// The maximum extra latency of a delayed datagram.
     pub(super) delay: Duration,
 }
 
@@ -50,14 +50,14 @@ pub(super) struct Network {
     pub(super) weather: Weather,
     flights: BTreeMap<(Instant, u64), Flight>,
     serial: u64,
-    /// Hosts of the smaller part when the network has fallen apart.
+    /// The hosts on one side of a network partition. Empty if there is no partition.
     pub(super) apart: BTreeSet<Host>,
-    /// Ways that carry nothing, in this direction.
+    /// The `(from, to)` host pairs whose traffic is dropped.
     pub(super) cut: BTreeSet<(Host, Host)>,
 }
 
 impl Network {
-    /// Whether datagrams pass from one host to another.
+    /// Returns whether `from` can reach `to`.
     pub(super) fn carries(&self, from: Host, to: Host) -> bool {
         self.apart.contains(&from) == self.apart.contains(&to) && !self.cut.contains(&(from, to))
     }
@@ -95,7 +95,8 @@ impl Network {
         self.flights.keys().next().map(|(due, _)| *due)
     }
 
-    /// The next datagram that has arrived by `now`. What travels while its way is cut is lost.
+    /// Returns the next datagram that has arrived by `now`. Drops datagrams whose link is down when
+    /// they arrive.
     pub(super) fn arrival(&mut self, now: Instant) -> Option<Flight> {
         while let Some(entry) = self.flights.first_entry().filter(|it| it.key().0 <= now) {
             let flight = entry.remove();

@@ -1,29 +1,29 @@
-//! Defects put into a world on purpose: each is a mistake that a product like this could make.
+//! Realistic bugs that can be injected to verify that the simulation detects them.
 
 use super::audit::Rule;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "verbatim")]
 pub enum Plant {
-    /// A member goes on from a copy of itself (a resumed virtual machine, a restored container): its counters run again.
+    /// A member resumes from a VM or container snapshot and reuses its packet counters.
     RestoredMember,
     /// Two members are given the same Sender-ID.
     SharedSenderId,
     /// A key server sends a rekey before it is committed.
     WireBeforeCommit,
-    /// A key server that was deposed goes on alone, with a log of its own.
+    /// A deposed key server keeps acting as primary with its own log (split brain).
     TwoPrimaries,
-    /// All key servers come back with old disks, and keep using the stored keys.
+    /// All key servers restart from old disks and keep using the stored keys.
     RolledBackDisk,
-    /// Members open before they have keys.
+    /// Members fail open, sending unencrypted traffic before they have keys.
     OpenMember,
-    /// The key servers leave more unencrypted than the administrator does.
+    /// The key servers distribute a broader deny rule than the administrator configured.
     WideDeny,
-    /// The packet path of a member does not see time pass.
+    /// The clock of a member's packet path stops.
     StoppedClock,
-    /// A member hears nothing of the control plane any more, and does not notice.
+    /// A member stops receiving control plane messages and does not detect this.
     DeafMember,
-    /// A member that was evicted gets the keys that come afterwards.
+    /// An evicted member receives keys created after its eviction.
     EvictedKeepsKeys,
     /// A member drops packets although it holds their key.
     LosingMember,
@@ -32,7 +32,7 @@ pub enum Plant {
 }
 
 impl Plant {
-    /// The rules that may find it.
+    /// Returns the invariants that are expected to detect this bug.
     pub fn found_by(self) -> &'static [Rule] {
         match self {
             Self::RestoredMember => &[Rule::NonceOnce],

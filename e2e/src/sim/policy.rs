@@ -1,5 +1,5 @@
-//! The policy of simulated groups: short lives, so that minutes see many rekeys. And what it leaves unencrypted, read from
-//! the packet by other code than the product's.
+//! Group policies for the simulation, with short key lifetimes so that a few minutes cover many
+//! rekeys. Also contains a deny rule matcher that is independent of the production code.
 
 use std::net::IpAddr;
 
@@ -10,16 +10,17 @@ use crds::policy::{
 
 use super::chance::Chance;
 
-/// Number of the group.
+/// The ID of the simulated group.
 pub(super) const GROUP_ID: u32 = 1234;
-/// Its name.
+/// The name of the simulated group.
 pub(super) const GROUP: &str = "simulated";
-/// Port of the applications that are protected.
+/// The destination port of encrypted application traffic.
 pub(super) const PROTECTED_PORT: u16 = 5001;
-/// Port of name servers, which an explicit deny leaves unencrypted.
+/// The DNS port, which an explicit deny rule exempts from encryption.
 pub(super) const DENIED_PORT: u16 = 53;
 
-/// The policy of a world. Rekeys are signed with Ed25519: a signature of RSA costs as much as everything else together.
+/// Generates a randomized group policy. Rekeys are signed with Ed25519, because RSA signing would
+/// cost as much as the rest of the simulation.
 pub(super) fn policy(chance: &mut Chance) -> GroupPolicy {
     let anti_replay = match chance.below(3) {
         0 => AntiReplay::TimeBased { window_ms: 5_000 },
@@ -58,7 +59,7 @@ pub(super) fn policy(chance: &mut Chance) -> GroupPolicy {
     }
 }
 
-/// "Encrypt everything", but names; keys live as long as they do when nobody says otherwise.
+/// Generates a policy that encrypts everything except DNS and has production-scale key lifetimes.
 pub(super) fn everything(chance: &mut Chance) -> GroupPolicy {
     let mut policy = policy(chance);
     policy.sender_id_bits = 24;
@@ -71,7 +72,7 @@ pub(super) fn everything(chance: &mut Chance) -> GroupPolicy {
     policy
 }
 
-/// Names are asked for unencrypted, everything else between addresses of `network` is encrypted.
+/// Returns rules that leave DNS queries unencrypted and encrypt all other traffic within `network`.
 fn rules(network: &str) -> Vec<Rule> {
     let rule = |name: &str, action, protocol, ports| Rule {
         name: name.to_owned(),
@@ -89,10 +90,11 @@ fn rules(network: &str) -> Vec<Rule> {
     ]
 }
 
-/// IP protocol number.
+/// The IP protocol number of UDP.
 const UDP: u8 = 17;
 
-/// Whether the first rule that `packet` matches, IPv4 without options and with ports, is an explicit deny.
+/// Returns whether the first rule that matches `packet` is an explicit deny. The packet must be
+/// IPv4, without options and with ports.
 pub(super) fn denies(policy: &GroupPolicy, packet: &[u8]) -> bool {
     let four = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
     let port = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));

@@ -1,7 +1,8 @@
-//! Simulates the feed of one group with the real operator, relay and member cores.
+//! Simulates the feed of one group, using the production operator, relay and member logic.
 //!
-//! Pods start and end, streams stall and break, and the leader changes. The model replaces the kernel by the rule that a member
-//! encrypts to the addresses on its roster and to those it has learned from a hello.
+//! Pods start and stop, streams stall and disconnect, and the operator's leader changes. The kernel
+//! is modelled by one rule: a member encrypts traffic to addresses on its roster and to addresses
+//! learned from a hello packet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -18,20 +19,21 @@ const GROUP: &str = "shop/wan";
 const NAMESPACE: &str = "shop";
 const NODES: usize = 2;
 const STEP: Duration = Duration::from_millis(50);
-/// Faults happen for a minute. Then everything has 45 s to recover: a stall lasts up to 20 s, and an address stays for 15 s after a snapshot.
+/// The numbers of steps with faults (60 s) and without (45 s). Recovery must cover a stall of up to
+/// 20 s, plus the 15 s for which an address is retained after a snapshot.
 const FAULTY_STEPS: usize = 1200;
 const QUIET_STEPS: usize = 900;
 
-/// A defect to plant, to show that the simulation finds it.
+/// A bug that can be injected to verify that the roster simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
-    /// Pods start with their first snapshot.
+    /// Pods start on their first roster snapshot, without waiting to be admitted.
     NoBarrier,
-    /// Hellos are lost.
+    /// All hello packets are dropped.
     NoHellos,
 }
 
-/// Both directions of a stream.
+/// A simulated bidirectional feed stream.
 #[derive(Default)]
 struct Stream {
     id: u64,
@@ -43,9 +45,9 @@ struct Stream {
 struct Pod {
     listed: RosterPod,
     address: IpAddr,
-    /// The index of its node's relay. A sidecar has none.
+    /// The index of the relay on the pod's node, or `None` for a pod with a sidecar.
     relay: Option<usize>,
-    /// When the operator's watch shows the pod with its address.
+    /// The time at which the pod's IP address appears in the operator's watch.
     reported: Instant,
     stream: Stream,
     has_joined: bool,
@@ -64,7 +66,8 @@ struct World {
     hellos: usize,
 }
 
-/// Runs one seed. Returns the number of hellos that were needed, or the rule that was broken.
+/// Runs the simulation for one seed. Returns the number of hello packets that were needed, or a
+/// description of the violation.
 pub fn run(seed: u64, defect: Option<Defect>) -> Result<usize, String> {
     let now = Instant::now();
     let mut world = World {
@@ -117,7 +120,8 @@ impl Stream {
         }
     }
 
-    /// Replaces the stream by a new one on the same path, which may still be stalled.
+    /// Reconnects with a new stream ID and empty queues. An ongoing stall also affects the new
+    /// stream.
     fn reconnect(&mut self, last_id: &mut u64) -> u64 {
         *last_id += 1;
         (self.id, self.responses, self.requests) = (*last_id, VecDeque::new(), VecDeque::new());
@@ -308,7 +312,7 @@ impl World {
         }
     }
 
-    /// No pod that runs may send an unencrypted packet to another one.
+    /// Checks that no running pod would send unencrypted packets to another running pod.
     fn check(&self) -> Result<(), String> {
         let runs = |pod: &&Pod| match self.defect {
             Some(Defect::NoBarrier) => pod.replica.items().is_some(),

@@ -1,4 +1,4 @@
-//! A simulated machine with a key server.
+//! A simulated host that runs a key server.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use runtime::standstill::Clocks;
 use super::consensus::Standing;
 use super::policy::GROUP;
 
-/// 2026-07-01 00:00 UTC.
+/// The wall-clock time at which the simulation starts: 2026-07-01 00:00 UTC.
 const UNIX_MS: u64 = 1_782_864_000_000;
 
-/// One key for every member: who is authorised is the group's decision.
+/// A pre-shared key that authenticates any identity. Authorization is left to the group policy.
 struct AnyMember(Secret);
 
 impl PreSharedKeys for AnyMember {
@@ -34,36 +34,37 @@ pub(super) fn shared_key() -> Secret {
     Secret::from_slice(b"a pre-shared key of the simulation")
 }
 
-/// Address of a key server.
+/// Returns the IKE address of the key server with index `server`.
 pub(super) fn address(server: usize) -> SocketAddr {
     SocketAddr::from(([172, 20, u8::try_from(server).unwrap_or(u8::MAX), 2], 848))
 }
 
-/// What a key server stores besides its log.
+/// A key server's persistent state, excluding its log.
 #[derive(Clone, Default)]
 pub(super) struct Disk {
-    /// The last snapshot, and how many entries it holds.
+    /// The number of log entries covered by the last snapshot, and the encoded snapshot.
     snapshot: (usize, Vec<u8>),
-    /// Evictions that it knew when it discarded its log.
+    /// The evictions that the key server saved when it discarded its log.
     evictions: Vec<Eviction>,
 }
 
-/// A machine with a key server.
+/// A simulated host that runs a key server.
 pub(super) struct Server {
     number: usize,
     pub(super) core: KeyServer,
     pub(super) up: bool,
-    /// Frozen until then: it neither hears nor acts.
+    /// The time until which the key server is frozen and processes neither messages nor timers.
     pub(super) frozen_until: Option<Instant>,
     pub(super) applied: usize,
     pub(super) disk: Disk,
-    /// The term that it last heard of.
+    /// The last Raft term reported to the key server.
     term: u64,
-    /// Milliseconds its wall clock is ahead.
+    /// The offset by which the host's wall clock is ahead, in milliseconds.
     pub(super) clock_ahead: u64,
-    /// When its machine stood still, and for how long: its clocks went on from where they stood.
+    /// The start and duration of each suspension of the host. Its clocks do not advance while it is
+    /// suspended.
     pauses: Vec<(Instant, Duration)>,
-    /// What its clocks showed at the last look.
+    /// The clock readings from the last suspension check.
     clocks: Option<Clocks>,
     start: Instant,
 }
@@ -85,7 +86,8 @@ impl Server {
         }
     }
 
-    /// Its machine stands still from now on, and its clocks with it. With `corrected` its wall clock is set right afterwards.
+    /// Suspends the host and its clocks for `duration`. If `corrected` is set, the wall clock is
+    /// corrected on resume.
     pub(super) fn stand_still(&mut self, now: Instant, time: Duration, corrected: bool) {
         if !self.acts(now) {
             return;
@@ -97,7 +99,7 @@ impl Server {
         }
     }
 
-    /// Goes on at once, if it stands still or is frozen.
+    /// Ends any suspension or freeze immediately.
     pub(super) fn go_on(&mut self, now: Instant) {
         self.frozen_until = None;
         if let Some((from, time)) = self.pauses.last_mut() {
@@ -105,7 +107,8 @@ impl Server {
         }
     }
 
-    /// What its monotonic clock shows: every time that it is told or tells is of this clock.
+    /// Returns the host's monotonic clock reading at simulation time `now`. All times passed to or
+    /// from the key server use this clock.
     pub(super) fn shows(&self, now: Instant) -> Instant {
         let stood = |(from, time): &(Instant, Duration)| {
             let since = now.saturating_duration_since(*from);
@@ -114,7 +117,8 @@ impl Server {
         now - self.pauses.iter().map(stood).sum::<Duration>()
     }
 
-    /// When it has something to do, if it does not stand still again.
+    /// Returns the simulation time of the key server's next wake-up, assuming no further
+    /// suspension.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         if !self.acts(now) {
             return self.frozen_until.filter(|_| self.up);
@@ -123,12 +127,13 @@ impl Server {
         Some(due + (now - self.shows(now)))
     }
 
-    /// Its wall clock, in milliseconds.
+    /// Returns the host's wall-clock time in Unix milliseconds.
     pub(super) fn unix_ms(&self, now: Instant) -> u64 {
         UNIX_MS + self.clock_ahead + self.runs_for(now).as_millis() as u64
     }
 
-    /// Has its key server look at its clocks.
+    /// Compares the host's clocks with their last readings and reports any detected suspension to
+    /// the key server.
     pub(super) fn look_at_clocks(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let runs_for = self.runs_for(now);
         let clocks = Clocks {
@@ -146,17 +151,17 @@ impl Server {
         self.shows(now).saturating_duration_since(self.start)
     }
 
-    /// State of the group as it tells it.
+    /// Returns the group's status as reported by this key server.
     pub(super) fn group_status(&self, now: Instant) -> Option<GroupStatus> {
         self.core.group_status(self.shows(now), GROUP)
     }
 
-    /// Whether it hears and acts.
+    /// Returns whether the key server is up and not frozen.
     pub(super) fn acts(&self, now: Instant) -> bool {
         self.up && self.frozen_until.is_none_or(|until| until <= now)
     }
 
-    /// Tells its key server what it is.
+    /// Notifies the key server of its Raft role and term.
     pub(super) fn tell(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
         self.term = term;
         self.core.handle_role(self.shows(now), role, term, entropy);
@@ -171,7 +176,7 @@ impl Server {
         }
     }
 
-    /// Applies the next entry.
+    /// Applies the next committed log entry.
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -194,7 +199,7 @@ impl Server {
         }
     }
 
-    /// Starts again with what its disk holds; entries after the snapshot are applied once more.
+    /// Restarts the key server from its last snapshot. Later log entries will be applied again.
     pub(super) fn restart(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.go_on(now);
         let (applied, octets) = &self.disk.snapshot;
@@ -210,7 +215,7 @@ impl Server {
         self.up = true;
     }
 
-    /// Removes everything from its disk except the evictions that it knows.
+    /// Erases the key server's disk, keeping only its known evictions.
     pub(super) fn discard_log(&mut self) {
         self.disk = Disk {
             evictions: self.core.evictions(),
@@ -218,7 +223,7 @@ impl Server {
         };
     }
 
-    /// The moment at which replicated time is `time`, counted from the command just applied.
+    /// Converts log time `time` to simulation time, taking the last applied command to be at `now`.
     pub(super) fn instant_of(&self, now: Instant, time: LogTime) -> Instant {
         now + Duration::from_millis(time.millis_since(self.core.state().time()))
     }
@@ -245,7 +250,7 @@ fn key_server(
     KeyServer::new(config, state, now, unix_ms, entropy)
 }
 
-/// PKCS#8 DER of a new Ed25519 key (RFC 8410 §7).
+/// Generates an Ed25519 private key in PKCS#8 DER format (RFC 8410 §7).
 pub(super) fn ed25519_key(entropy: &mut dyn Entropy) -> SecretBytes {
     const HEAD: [u8; 16] = [
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04,

@@ -1,4 +1,5 @@
-//! A simulated machine with a member: its state machine, its packet path, and what its kernel does with packets.
+//! A simulated member host: the member state machine, its packet path and a model of the kernel's
+//! packet filtering.
 
 use crds::member_config::{FailureMode, MemberDirection};
 use std::net::{IpAddr, SocketAddr};
@@ -29,51 +30,52 @@ use super::server;
 
 /// MTU of every link.
 const LINK_MTU: u16 = 1500;
-/// Replay windows kept.
+/// The number of per-sender replay windows that a member keeps.
 const SENDERS: usize = 256;
 
-/// Address of a site's member, also the port of registration.
+/// Returns the IP address and IKE port of a site's member.
 pub(super) fn address(site: usize) -> SocketAddr {
     SocketAddr::from(([10, 1, u8::try_from(site).unwrap_or(u8::MAX), 2], 848))
 }
 
-/// The one of so many sites that has this address.
+/// Returns the index in `0..sites` of the site with address `ip`.
 pub(super) fn at(ip: IpAddr, sites: usize) -> Option<usize> {
     (0..sites).find(|site| address(*site).ip() == ip)
 }
 
-/// Name of a site's member.
+/// Returns the FQDN identity of a site's member.
 pub(super) fn name(site: usize) -> String {
     format!("m-{site}.member.getvpn")
 }
 
-/// What the kernel and the packet path did with a packet of the application.
+/// The result of passing an application packet through the firewall and the packet path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// These ESP packets go out.
+    /// The packet was encrypted into these ESP packets, each paired with its traffic class.
     Sealed(Vec<(u8, Vec<u8>)>),
-    /// It goes out as it is.
+    /// The packet is sent unencrypted.
     Clear(Vec<u8>),
     HeldBack,
 }
 
-/// A machine with a member.
+/// A simulated host that runs a member.
 pub(super) struct Site {
     number: usize,
     servers: usize,
-    /// Counts starts of the process.
+    /// The number of times the member process has restarted.
     pub(super) life: u32,
     pub(super) member: GroupMember,
-    /// By which it acts: every time that its member or packet path is told or tells is of this clock.
+    /// The host's local clock. All times passed to or from the member and its packet path use this
+    /// clock.
     pub(super) clock: Clock,
     pub(super) frozen_until: Option<Instant>,
-    /// Its packet path does not see time pass, nor new keys.
+    /// If set, the packet path's clock is stuck at this time and no new keys are installed.
     pub(super) stuck_at: Option<Instant>,
-    /// Nothing of the control plane reaches it.
+    /// Whether the member is cut off from the control plane.
     pub(super) deaf: bool,
-    /// ESP under an SPI that it does not know arrived: SPI, source, destination.
+    /// The SPI, source and destination of the last received ESP packet with an unknown SPI.
     pub(super) unknown: Option<(gm_core::esp::Spi, IpAddr, IpAddr)>,
-    /// Packets refused for their pseudotime, and packets accepted.
+    /// The number of packets rejected by time-based anti-replay, and the number accepted.
     pub(super) arrived: (u64, u64),
     plan: TrafficPlan,
     installed: Installed,
@@ -84,7 +86,7 @@ pub(super) struct Site {
     provider: Provider,
 }
 
-/// Collects what the packet path sends.
+/// A carrier that collects the packets sent by the packet path.
 #[derive(Default)]
 struct Collected(Vec<(u8, Vec<u8>)>);
 
@@ -122,24 +124,24 @@ impl Site {
         }
     }
 
-    /// Starts the process again: it remembers nothing.
+    /// Restarts the member process, which loses all its state.
     pub(super) fn restart(&mut self, mode: FailureMode, now: Instant) {
         let (life, clock) = (self.life + 1, self.clock);
         *self = Self::new(self.number, self.servers, mode, clock.shows(now));
         (self.life, self.clock) = (life, clock);
     }
 
-    /// Whether it hears and acts.
+    /// Returns whether the member is running rather than frozen.
     pub(super) fn acts(&self, now: Instant) -> bool {
         self.frozen_until.is_none_or(|until| until <= now)
     }
 
-    /// Whether the control plane reaches it.
+    /// Returns whether the member is running and receives control plane messages.
     pub(super) fn hears(&self, now: Instant) -> bool {
         self.acts(now) && !self.deaf
     }
 
-    /// When it has something to do.
+    /// Returns the simulation time of the member's next wake-up.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         if !self.acts(now) {
             return self.frozen_until;
@@ -148,7 +150,7 @@ impl Site {
         Some(self.clock.when(due))
     }
 
-    /// Puts what the state machine wants in force; the new keys.
+    /// Installs the state machine's current keys and traffic plan, and returns the new data plane.
     pub(super) fn install(&mut self) -> DataPlane {
         let plane = self.member.data_plane();
         self.plan = self.member.traffic_plan();
@@ -156,7 +158,7 @@ impl Site {
         plane
     }
 
-    /// Puts keys in force.
+    /// Installs the keys and rules of `plane` in the packet path.
     pub(super) fn install_plane(&mut self, plane: &DataPlane) {
         if self.stuck_at.is_some() {
             return;
@@ -169,21 +171,22 @@ impl Site {
             &mut self.registry,
             &self.provider,
         );
-        // What contradicts itself changes nothing, as in the process.
+        // Ignore an inconsistent data plane, as the real member does.
         if let Ok(installed) = installed {
             self.installed = installed;
             self.inbound.retain(&self.installed);
         }
     }
 
-    /// Goes on as a copy of itself from before it sent anything: its counters start again.
+    /// Simulates resuming from a snapshot taken before any packet was sent, which resets the packet
+    /// counters.
     pub(super) fn restore_copy(&mut self) {
         self.registry = Registry::default();
         let plane = self.member.data_plane();
         self.install_plane(&plane);
     }
 
-    /// The SPI it seals with.
+    /// Returns the SPI that the member currently uses for sending.
     pub(super) fn sealing_spi(&self, now: Instant) -> Option<u32> {
         let now = self.clock.shows(now);
         let sealing = self
@@ -201,17 +204,17 @@ impl Site {
         })
     }
 
-    /// SPIs of the keys it holds.
+    /// Returns the SPIs of all installed keys.
     pub(super) fn spis(&self) -> impl Iterator<Item = u32> {
         self.installed.associations().iter().map(|sa| sa.spi.0)
     }
 
-    /// The group's pseudotime as it estimates it, in milliseconds.
+    /// Returns the member's estimate of the group's pseudotime in milliseconds.
     pub(super) fn pseudotime(&self, now: Instant) -> Option<u64> {
         self.installed.pseudotime(0, self.clock.shows(now))
     }
 
-    /// A packet of the application to a port of another site.
+    /// Sends an application packet with sequence number `number` to `port` at site `to`.
     pub(super) fn send(&mut self, now: Instant, to: usize, port: u16, number: u64) -> Fate {
         let packet = packet(self.number, to, port, number);
         if self.plan.closed {
@@ -236,7 +239,8 @@ impl Site {
         }
     }
 
-    /// An ESP packet from another site arrives: the number inside, or why it is refused.
+    /// Processes an ESP packet from site `from`. Returns the sequence number in its payload, or the
+    /// drop reason.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -271,7 +275,7 @@ impl Site {
 }
 
 fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> GroupMember {
-    // Each prefers another key server.
+    // Rotate the list so that members prefer different key servers.
     let key_servers = (0..servers)
         .map(|server| server::address((server + number) % servers))
         .collect();
@@ -296,7 +300,7 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
     GroupMember::new(vec![settings], mode, Vec::new(), now)
 }
 
-/// What the list says of a packet.
+/// Returns the treatment of the first traffic plan entry that matches `packet`.
 fn treatment(plan: &TrafficPlan, packet: &[u8]) -> Option<Treatment> {
     let header = Header::parse(packet).ok()?;
     let (source_port, destination_port) = header.ports?;
@@ -311,10 +315,10 @@ fn treatment(plan: &TrafficPlan, packet: &[u8]) -> Option<Treatment> {
     Some(entry.treatment)
 }
 
-/// Where the number is in an inner packet: behind the headers of IPv4 and UDP.
+/// The offset of the sequence number in an inner packet, right after the IPv4 and UDP headers.
 const NUMBER_AT: usize = 28;
 
-/// A UDP datagram with a number.
+/// Builds an IPv4 UDP packet whose payload is the sequence number `number`.
 fn packet(from: usize, to: usize, port: u16, number: u64) -> Vec<u8> {
     let mut packet = vec![0x45, 0, 0, 36, 0, 0, 0x40, 0, 64, 17, 0, 0];
     for end in [from, to] {

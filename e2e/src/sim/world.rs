@@ -1,4 +1,4 @@
-//! One world: everything together, and the clock that jumps from event to event.
+//! The simulation's complete state and its discrete-event loop.
 
 mod day;
 mod event;
@@ -31,29 +31,29 @@ use super::server::Server;
 use super::site::Site;
 use super::{Report, Seen};
 
-/// How long a group may take to get its first keys.
+/// The time allowed for a group to get its first keys.
 const SETTING_UP: Duration = Duration::from_secs(20);
-/// How long faults happen.
+/// The duration of the fault injection phase.
 const FAULTS: Duration = Duration::from_secs(110);
-/// How long everything may take to be in order after the last fault: the longest wait of a member between two rounds, a
-/// life of a key, and the way of its successor.
+/// The time allowed for convergence after the last fault. It covers a member's maximum registration
+/// backoff, one key lifetime and the delivery of the next key.
 const HEALING: Duration = Duration::from_secs(120);
-/// How long everything must then stay in order: more than one life of a key.
+/// The time for which the group must lose no packets after converging. It exceeds one key lifetime.
 const QUIET: Duration = Duration::from_secs(40);
-/// How long a rekey may take to reach everybody when nothing is wrong.
+/// The time allowed for a rekey to reach all members when there are no faults.
 const SETTLING: Duration = Duration::from_secs(5);
-/// Time between two packets of a member.
+/// The default interval between a member's application packets.
 const TRAFFIC: Duration = Duration::from_millis(400);
-/// Time between two looks of a member at what arrived.
+/// The interval at which members check their packet counters and key servers check their clocks.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a packet may be under way when nothing is wrong.
+/// The time allowed for a packet to arrive when there are no faults.
 const ON_ITS_WAY: Duration = Duration::from_millis(500);
-/// How far the pseudotimes of members may be apart when everything is in order, in milliseconds.
+/// The maximum pseudotime skew in a converged group, in milliseconds.
 const APART_MS: u64 = 1_000;
-/// When a planted defect begins.
+/// The time from the start of the simulation until an injected bug is activated.
 const PLANTED: Duration = Duration::from_secs(55);
 
-/// Is told what happens.
+/// A callback that receives the time and description of each simulation event.
 pub(super) type Listener = Box<dyn FnMut(Duration, &str)>;
 
 pub(super) struct World {
@@ -72,21 +72,21 @@ pub(super) struct World {
     backup: restore::Backup,
     audit: Audit,
     seen: Seen,
-    /// Time between two packets of a member.
+    /// The interval between a member's application packets.
     pause: Duration,
     next_traffic: Instant,
     next_look: Instant,
     packets: u64,
-    /// Packets that must arrive: number, receiver, and until when.
+    /// The receiver and deadline of each packet that must still arrive, by sequence number.
     awaited: BTreeMap<u64, (usize, Instant)>,
-    /// Whether packets must arrive.
+    /// Whether a lost packet currently counts as a violation.
     quiet: bool,
-    /// Members whose eviction was asked for. It may be lost with the leader that was asked.
+    /// The members whose eviction was requested. A request may be lost if the leader fails.
     evicted: BTreeSet<usize>,
     rekey_senders: BTreeMap<([u8; 16], [u8; 4]), usize>,
     known_commands: BTreeSet<[u8; 16]>,
     planted: bool,
-    /// The key server that goes on alone.
+    /// The key server that an injected bug has turned into a second primary with its own log.
     alone: Option<usize>,
     last_plane: Option<DataPlane>,
     pub(super) listener: Option<Listener>,
@@ -96,7 +96,8 @@ impl World {
     pub(super) fn new(seed: u64, plant: Option<Plant>) -> Self {
         let mut chance = Chance::new(seed, 1);
         let servers = match plant {
-            // These need somebody to be left behind.
+            // These bugs need several key servers, so that one of them can be left with stale
+            // state.
             Some(Plant::TwoPrimaries | Plant::RepeatedMessageId | Plant::RolledBackDisk) => 3,
             _ => [1, 2, 3, 3, 3, 5][chance.below(6)],
         };
@@ -108,7 +109,8 @@ impl World {
         world
     }
 
-    /// A world with so many key servers and members, and no fault on its schedule.
+    /// Creates a simulation with the given numbers of key servers and members and an empty fault
+    /// schedule.
     fn calm(seed: u64, plant: Option<Plant>, servers: usize, sites: usize) -> Self {
         let start = Instant::now();
         let mut entropy = Chance::new(seed, 2);
@@ -148,7 +150,8 @@ impl World {
         }
     }
 
-    /// Faults happen, everything heals, and nothing is lost any more.
+    /// Injects the scheduled faults, removes them, and checks that the group converges and loses no
+    /// more packets.
     pub(super) fn run(self) -> Result<Report, Violation> {
         self.play(Self::story)
     }
@@ -173,11 +176,11 @@ impl World {
         }
     }
 
-    /// The group gets its policy and its first keys.
+    /// Creates the group and runs the simulation while it gets its first keys.
     fn set_up(&mut self, mut policy: GroupPolicy) -> Result<(), Broken> {
         self.audit.policy = Some(policy.clone());
         if self.plant == Some(Plant::WideDeny) {
-            // The first rule is the deny: it forgets which ports it is for.
+            // Widen the deny rule, which is the first rule, by removing its port restriction.
             let rule = &mut policy.security_associations[0].rules[0];
             rule.destination_ports.clear();
         }
@@ -203,7 +206,8 @@ impl World {
         self.stay_in_order()
     }
 
-    /// Waits until everything is in order, looking at it every `step`.
+    /// Runs the simulation until the group has converged, checking every `step`. Fails after
+    /// `timeout`.
     fn come_to_order(&mut self, within: Duration, step: Duration) -> Result<(), Broken> {
         let limit = self.now + within;
         while let Some(why) = self.disorder() {
@@ -215,17 +219,18 @@ impl World {
         Ok(())
     }
 
-    /// For more than one life of a key every packet must arrive, and then everything still be in order.
+    /// Checks that no packet is lost for more than one key lifetime, and that the group is still
+    /// converged afterwards.
     fn stay_in_order(&mut self) -> Result<(), Broken> {
         self.quiet = true;
         self.run_until(self.now + QUIET)?;
         self.quiet = false;
         self.run_until(self.now + 2 * ON_ITS_WAY)?;
-        // A rekey may be on its way at any moment.
+        // Allow time for a rekey that may be in flight.
         self.come_to_order(SETTLING, Duration::from_millis(500))
     }
 
-    /// The leader that knows that it leads.
+    /// Returns the Raft leader if it is running and has assumed the primary role.
     fn acting_leader(&self) -> Option<usize> {
         let leader = self.consensus.leader?;
         let server = &self.servers[leader];
@@ -247,7 +252,8 @@ impl World {
         }
     }
 
-    /// What is not in order yet: every member that may must send with one and the same key.
+    /// Returns the reason why the group has not converged, if any. In a converged group, all
+    /// members that are not evicted send with the same key.
     fn disorder(&self) -> Option<String> {
         let Some(leader) = self.acting_leader() else {
             return Some("nobody leads".to_owned());
@@ -256,7 +262,8 @@ impl World {
             return Some(format!("the eviction of site {site} is lost"));
         }
         let status = self.servers[leader].group_status(self.now);
-        // Key servers that stood still hear from members what the time is, with the next rekey at the latest.
+        // Compare members with the primary's pseudotime. Key servers that were suspended
+        // resynchronize it from members by the next rekey.
         let mut times = status.as_ref().map(|status| status.pseudotime_ms);
         let mut common = None;
         let keys = || status.iter().flat_map(|status| &status.traffic_keys);
@@ -281,11 +288,12 @@ impl World {
             if !begun.contains(&spi) {
                 return amiss("sends with a key that the key servers do not use");
             }
-            // Whoever missed a rekey registers again before it is needed; until then it holds less than others.
+            // A member that missed a rekey lacks staged keys until it re-registers, which it does
+            // before they are needed.
             if !staged.is_subset(&site.spis().collect()) {
                 return amiss("does not hold every key that is to come");
             }
-            // A member that was cut off hears of a step of the group's time with the next rekey.
+            // A member that was partitioned learns of a pseudotime jump with the next rekey.
             let pseudotime = site.pseudotime(self.now).unwrap_or(0);
             if times.get_or_insert(pseudotime).abs_diff(pseudotime) > APART_MS {
                 return amiss("counts another time than the key servers");
@@ -328,7 +336,8 @@ impl World {
                 self.now = self.now.max(end);
                 return self.settle();
             };
-            // A timer that is due again and again at one instant would stop time.
+            // Always advance by at least 1 µs, so that a timer that keeps firing at the same
+            // instant cannot stall the simulation.
             self.now = due.max(self.now + Duration::from_micros(1));
             self.happen()?;
         }
@@ -346,7 +355,7 @@ impl World {
             .min()
     }
 
-    /// What is due now.
+    /// Processes all faults, deliveries and timers that are due at the current time.
     fn happen(&mut self) -> Result<(), Broken> {
         while let Some(fault) = self.schedule.next(self.now) {
             self.fault(fault);

@@ -1,4 +1,4 @@
-//! A collector of traces on loopback, for the tests of this crate and of the programs.
+//! A fake OTLP trace collector on loopback, shared by the tests of this crate and of the binaries.
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -14,28 +14,28 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 pub use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 
-/// How long a span may take to come.
+/// Maximum time to wait for the next export request.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What it was sent so far.
+/// A fake trace collector that records the spans it receives.
 pub struct Collector {
-    /// Where it is, as `OTEL_EXPORTER_OTLP_ENDPOINT` has it.
+    /// The collector's base URL, in the form that `OTEL_EXPORTER_OTLP_ENDPOINT` takes.
     pub address: String,
-    /// Names of the services that sent.
+    /// The `service.name` of each process that has exported spans.
     pub services: BTreeSet<String>,
     pub spans: Vec<Span>,
-    /// The requests as they came.
+    /// The raw bodies of the received requests.
     pub octets: Vec<Bytes>,
     requests: mpsc::Receiver<Bytes>,
 }
 
 impl Collector {
-    /// A collector at a free port.
+    /// Starts a collector on a free port.
     pub fn start() -> Self {
         Self::at(TcpListener::bind("127.0.0.1:0").expect("a port"))
     }
 
-    /// A collector at `listener`.
+    /// Starts a collector on `listener`.
     pub fn at(listener: TcpListener) -> Self {
         let (sender, requests) = mpsc::channel();
         let address = format!("http://{}", listener.local_addr().expect("bound"));
@@ -61,7 +61,7 @@ impl Collector {
         }
     }
 
-    /// Waits for a span of this name with this result.
+    /// Waits for a span with the given name and `getvpn.result` attribute.
     pub fn span(&mut self, name: &str, result: &str) -> Span {
         loop {
             let wanted =
@@ -82,7 +82,8 @@ impl Collector {
         }
     }
 
-    /// The parts of a span, in order of time. They lie within it.
+    /// Returns the children of a span, sorted by start time. Asserts that they lie within the
+    /// parent's time range.
     pub fn parts(&self, whole: &Span) -> Vec<&Span> {
         let of_whole =
             |span: &&Span| span.trace_id == whole.trace_id && span.parent_span_id == whole.span_id;
@@ -96,12 +97,12 @@ impl Collector {
     }
 }
 
-/// What a span says about `attribute`, as text; nothing when it does not.
+/// Returns the value of a span's `attribute` as a string, or an empty string if it is unset.
 pub fn stated(span: &Span, attribute: &str) -> String {
     text(&span.attributes, attribute)
 }
 
-/// Why a span says that the work failed; nothing when it did not.
+/// Returns a span's error message, or an empty string if it did not fail.
 pub fn failure(span: &Span) -> &str {
     span.status.as_ref().map_or("", |status| &status.message)
 }

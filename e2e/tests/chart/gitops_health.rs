@@ -1,6 +1,7 @@
-//! The health checks for Argo CD and Flux follow one table, and survive objects that nobody has looked at yet.
+//! Checks the Argo CD and Flux health checks against one table of cases, including objects that the
+//! operator has not reconciled yet.
 //!
-//! The script for Argo CD runs in Debian's Lua 5.4, the expressions for Flux in a CEL interpreter.
+//! The Argo CD script runs in Debian's Lua 5.4. The Flux expressions run in a CEL interpreter.
 
 use std::fs;
 use std::io::Write;
@@ -10,7 +11,7 @@ use std::process::{Command, Stdio};
 use cel::{Context, Program};
 use serde_json::{Value, json};
 
-/// What a tool makes of an object.
+/// The health that a GitOps tool reports for an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Healthy,
@@ -23,7 +24,7 @@ fn condition(kind: &str, status: &str) -> Value {
     json!({ "type": kind, "status": status, "reason": "Because", "message": format!("{kind} is {status}") })
 }
 
-/// Objects and what they are.
+/// Returns the test cases: a name, a partial object and its expected health.
 fn table() -> Vec<(&'static str, Value, Health)> {
     let ready = condition("Ready", "True");
     vec![
@@ -98,7 +99,7 @@ fn table() -> Vec<(&'static str, Value, Health)> {
     ]
 }
 
-/// A whole object with one of the statuses.
+/// Builds a complete GetVpnGroup with the status of `part`, if it has a status.
 fn whole(part: &Value) -> Value {
     let mut object = json!({
         "apiVersion": "getvpn.dev/v1alpha1",
@@ -124,7 +125,7 @@ fn documents(path: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(&read(path)).expect("YAML")
 }
 
-/// A value as Lua writes it.
+/// Converts a JSON value to a Lua literal.
 fn lua(value: &Value) -> String {
     match value {
         Value::Null => String::from("nil"),
@@ -144,7 +145,7 @@ fn lua(value: &Value) -> String {
     }
 }
 
-/// What the script says of an object: status and message.
+/// Runs the Argo CD health script on `object`. Returns the health status and the message.
 fn argo(script: &str, object: &Value) -> (String, String) {
     let program = format!(
         "obj = {}\nlocal hs = (function()\n{script}\nend)()\nprint(hs.status)\nprint(hs.message)\n",
@@ -195,7 +196,8 @@ fn argo_cd_gets_the_script_for_every_kind() {
     }
 }
 
-/// Whether an expression holds; one that cannot be evaluated does not, as in Flux.
+/// Returns whether a CEL expression is true for `object`. As in Flux, an evaluation error counts as
+/// false.
 fn holds(expression: &str, object: &Value) -> bool {
     let program = Program::compile(expression).expect("a valid expression");
     let mut context = Context::default();
@@ -226,7 +228,7 @@ fn the_expressions_for_flux_follow_the_table_for_every_kind() {
         let current = check["current"].as_str().expect("an expression");
         for (name, part, wanted) in table() {
             let object = whole(&part);
-            // Flux asks for `failed` before `current`.
+            // Flux evaluates `failed` before `current`.
             let seen = if holds(failed, &object) {
                 Health::Degraded
             } else if holds(current, &object) {
@@ -234,7 +236,7 @@ fn the_expressions_for_flux_follow_the_table_for_every_kind() {
             } else {
                 Health::Progressing
             };
-            // Flux has no word for what is paused: it waits.
+            // Flux has no suspended state, so it reports a paused object as progressing.
             let wanted = if wanted == Health::Suspended {
                 Health::Progressing
             } else {
@@ -245,7 +247,8 @@ fn the_expressions_for_flux_follow_the_table_for_every_kind() {
     }
 }
 
-/// A pod that is made before the GroupMember that chooses it gets no sidecar, and both tools have an order of their own.
+/// A pod that is created before the GroupMember that selects it gets no sidecar. Argo CD and Flux
+/// each have their own apply order, so the examples must set the order explicitly.
 #[test]
 fn groups_are_there_before_the_applications_that_they_protect() {
     let application = &documents("argocd/group.yaml")[0];

@@ -1,4 +1,4 @@
-//! What keeps Argo CD, Flux and `kubectl diff` from seeing differences that nobody made.
+//! Checks that the charts cause no spurious diffs in Argo CD, Flux or `kubectl diff`.
 
 use std::fs;
 use std::path::Path;
@@ -75,7 +75,10 @@ fn no_object_has_an_empty_list_map_or_null_that_the_api_server_would_drop() {
     }
 }
 
-/// Every generated policy parameter reference has an empty selector, which means all and is kept.
+/// Asserts that `value` contains no null, empty map or empty list that the API server would drop.
+///
+/// The empty selector of a generated policy's `paramRef` is allowed: it selects everything, and the
+/// API server keeps it.
 fn full(value: &Value, path: &str) {
     let keeps_its_meaning = path.ends_with(".paramRef.selector")
         || path.contains("CustomResourceDefinition") && path.ends_with(".subresources.status");

@@ -1,5 +1,5 @@
-//! What the Helm charts give, as objects: the roles, the pods, the webhook, the monitoring, and the rules that keep
-//! GitOps tools from seeing differences.
+//! Tests of the objects that the Helm charts render: roles, pods, the webhook and monitoring. Also
+//! checks that GitOps tools see no spurious diffs.
 
 mod gitops_health;
 mod gitops_rules;

@@ -1,4 +1,5 @@
-//! Alerts and dashboard ask only for figures that our programs publish, and every alert has its page.
+//! Checks that the alerts and the dashboard query only metrics that getvpn exports, and that every
+//! alert has a runbook.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +18,7 @@ fn alerts() -> Value {
     serde_saphyr::from_str(&text).expect("YAML")
 }
 
-/// All rules of all groups.
+/// Returns the alerting rules of all rule groups.
 fn rules(alerts: &Value) -> Vec<&Value> {
     alerts["groups"]
         .as_array()
@@ -27,7 +28,7 @@ fn rules(alerts: &Value) -> Vec<&Value> {
         .collect()
 }
 
-/// Names of series that begin as ours do.
+/// Returns the series names in a PromQL expression that start with `getvpn_`.
 fn series(expression: &str) -> BTreeSet<String> {
     expression
         .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
@@ -36,7 +37,7 @@ fn series(expression: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// What can be asked for.
+/// Returns the names of all series that the key server, the member and the operator export.
 fn published() -> BTreeSet<String> {
     let all = [
         exposition::key_server(),
@@ -229,7 +230,8 @@ fn kube_state_metrics_reads_fields_that_the_definitions_have() {
     }
 }
 
-/// The schema of a field, through the items of a list.
+/// Returns the schema of the field named `step`. If `schema` is an array, looks the field up in its
+/// item schema.
 fn below<'a>(schema: &'a Value, step: &Value) -> &'a Value {
     let step = step.as_str().expect("a name");
     let schema = if schema["items"].is_object() {

@@ -1,4 +1,4 @@
-//! The operator's pods, and what stands around them.
+//! Tests of the operator's Deployment and its supporting objects.
 
 use clap::Parser;
 use operator::cli::{Arguments, Switch};
@@ -82,7 +82,7 @@ fn by_default_the_images_are_those_the_operator_itself_would_choose() {
         assert!(found, "overlays replace {word} at place {place}: {words}");
     }
     let own = Arguments::parse_from(["operator"]);
-    // The chart names the release, and tests are development builds.
+    // The chart uses the release tag, while tests run development builds with a `-dev` tag.
     assert_eq!(given.key_server_image + "-dev", own.key_server_image);
     assert_eq!(given.sidecar_image + "-dev", own.sidecar_image);
     assert_eq!(given.metrics_listen, own.metrics_listen);
@@ -145,7 +145,7 @@ fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
         0
     );
     let spec = &pod(&objects)["spec"];
-    // One that goes answers until nobody asks it any more.
+    // A terminating pod keeps serving until it no longer receives requests.
     let lifecycle = &spec["containers"][0]["lifecycle"];
     assert_eq!(lifecycle["preStop"]["sleep"]["seconds"], 5);
     assert_eq!(spec["securityContext"]["runAsNonRoot"], true);
@@ -160,7 +160,8 @@ fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
     for field in ["hostNetwork", "hostPID", "hostIPC", "volumes"] {
         assert!(spec[field].is_null(), "{field}");
     }
-    // A constraint that some nodes cannot be judged by is worth nothing, and neither is any beside it.
+    // A topology spread constraint whose label is missing on some nodes is ineffective and also
+    // defeats the other constraints, so there is only one.
     let constraints = spec["topologySpreadConstraints"].as_array();
     let [constraint] = constraints.expect("constraints").as_slice() else {
         panic!("{constraints:?}");

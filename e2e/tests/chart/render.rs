@@ -1,4 +1,4 @@
-//! Helm, and what it renders.
+//! Helpers that run Helm and parse the rendered charts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -11,7 +11,7 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Values that switch on everything that is off by default.
+/// Values that enable the optional monitoring objects and the NetworkPolicy.
 pub(crate) const EVERYTHING: &[&str] = &[
     "metrics.podMonitor.enabled=true",
     "metrics.serviceMonitor.enabled=true",
@@ -21,18 +21,19 @@ pub(crate) const EVERYTHING: &[&str] = &[
     "networkPolicy.enabled=true",
 ];
 
-/// A Helm that can be started.
+/// The path of a Helm binary.
 pub(crate) struct Helm(PathBuf);
 
 impl Helm {
-    /// Returns the Helm of the test cluster, which `cargo xtask cluster build` installs, or else the one on the PATH.
+    /// Finds the Helm binary that `cargo xtask cluster build` installs, falling back to `helm` on
+    /// the PATH.
     pub(crate) fn find() -> Self {
         let cached = Place::from_environment().and_then(|place| kubectl::helm(&place));
         let cached = cached.ok().filter(|program| program.is_file());
         Self(cached.unwrap_or_else(|| PathBuf::from("helm")))
     }
 
-    /// Runs it in the repository.
+    /// Runs Helm in the repository root.
     pub(crate) fn run(&self, arguments: &[&str]) -> Output {
         Command::new(&self.0)
             .current_dir(root())
@@ -41,7 +42,7 @@ impl Helm {
             .expect("helm starts")
     }
 
-    /// The text of a rendered chart, with `--set` for each of `values`.
+    /// Renders a chart to YAML, passing each of `values` with `--set`.
     pub(crate) fn text(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
         assert!(
@@ -52,12 +53,12 @@ impl Helm {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// The objects of a rendered chart.
+    /// Renders a chart and parses its objects.
     pub(crate) fn objects(&self, chart: &str, values: &[&str]) -> Vec<Value> {
         parse(&self.text(chart, values))
     }
 
-    /// What Helm says when it cannot render the chart with these values.
+    /// Asserts that rendering fails with `values`, and returns Helm's stderr.
     pub(crate) fn refusal(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
         assert!(!output.status.success(), "{values:?} is accepted");
@@ -75,7 +76,7 @@ impl Helm {
     }
 }
 
-/// Documents of a YAML text; empty ones are left out.
+/// Parses a multi-document YAML string, skipping empty documents.
 pub(crate) fn parse(text: &str) -> Vec<Value> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).expect("valid YAML");
     documents

@@ -1,4 +1,4 @@
-//! The roles are those of the operator's own table, neither more nor less.
+//! Checks that the chart's roles match the RBAC rules in `operator_core::rbac` exactly.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::render::{Helm, object, of_kind};
 
-/// Rules as a set, so that their order does not matter.
+/// Returns the rules of `role` as a set, so that their order does not matter.
 fn rules(role: &Value) -> BTreeSet<String> {
     let list = role["rules"].as_array().expect("rules");
     let set: BTreeSet<String> = list.iter().map(ToString::to_string).collect();
@@ -46,14 +46,16 @@ fn for_some_namespaces_the_operator_can_read_nothing_elsewhere_but_groups() {
     let objects = helm.objects("getvpn", &["watchNamespaces={blue,green}"]);
     let everywhere = object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(rules(everywhere), wanted(&[Scope::Cluster]));
-    // A Role goes with its namespace, and may go before the finalizers of the groups there are removed.
+    // A Role is deleted with its namespace, possibly before the operator has removed the finalizers
+    // of the groups there. The ClusterRole therefore covers groups.
     let of_groups = json!({
         "apiGroups": ["getvpn.dev"],
         "resources": ["getvpngroups"],
         "verbs": ["list", "watch", "patch"],
     });
     assert!(rules(everywhere).contains(&of_groups.to_string()));
-    // Nodes are in no namespace; without them protected pods fail their probes on networks with a bridge.
+    // Nodes are cluster-scoped. If the operator cannot list them, protected pods fail their probes
+    // on bridge-based networks.
     let of_nodes = json!({
         "apiGroups": [""],
         "resources": ["nodes"],

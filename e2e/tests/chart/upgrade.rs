@@ -1,4 +1,5 @@
-//! `helm upgrade --reuse-values` renders the new templates with the `values.yaml` of the installed chart.
+//! `helm upgrade --reuse-values` renders the new templates with the `values.yaml` of the installed
+//! chart.
 
 use std::fs;
 use std::process::Command;

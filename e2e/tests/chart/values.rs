@@ -1,4 +1,5 @@
-//! Wrong values are refused before anything is applied, and the chart can be part of another.
+//! Checks that the schema rejects invalid values before anything is applied, and that the chart
+//! works as a subchart.
 
 use std::fs;
 
@@ -82,7 +83,8 @@ fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without()
         said.contains("global.imageRegistry: name the registry"),
         "{said}"
     );
-    // An own repository for one image says nothing about the others.
+    // A custom repository for one image is not enough, because the other images still have no
+    // source.
     let said = helm.refusal(
         "getvpn",
         &[nowhere, "operator.image.repository=own/operator"],
@@ -100,7 +102,7 @@ fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without()
         assert!(text.contains("imagePullPolicy: IfNotPresent"), "{values:?}");
         assert!(!text.contains("--image-pull-policy"), "{values:?}");
     }
-    // Installations of versions without that value go on.
+    // Releases that were installed before this value existed can still be upgraded.
     let upgrade = helm.run(&["template", "getvpn", "charts/getvpn", "--is-upgrade"]);
     assert!(upgrade.status.success(), "{upgrade:?}");
 }
@@ -128,7 +130,8 @@ fn the_schema_knows_exactly_the_values_that_there_are() {
     }
 }
 
-/// Every property of the schema has a default value, and every value of a map of the schema a property.
+/// Asserts recursively that every schema property has a default value, and that every default value
+/// has a schema property.
 fn compare(root: &Value, schema: &Value, value: &Value, path: &str) {
     let schema = match schema["$ref"].as_str() {
         Some(reference) => {
@@ -141,7 +144,7 @@ fn compare(root: &Value, schema: &Value, value: &Value, path: &str) {
         return;
     };
     let given = value.as_object().expect("a map");
-    // What may be asked of a node is a map whose entries the user chooses.
+    // The user chooses the keys of `resources` and `global`, so they are not compared.
     if path.ends_with(".resources") || path.ends_with(".global") {
         return;
     }

@@ -1,4 +1,4 @@
-//! Which pods the webhook sees, and which it can never see.
+//! Tests which pods are sent to the injection webhook and which are always excluded.
 
 use operator_core::labels;
 use operator_core::rbac::WEBHOOK_CONFIGURATIONS;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::render::{Helm, object, of_kind};
 
-/// Whether a label selector takes something with these labels.
+/// Returns whether a label selector matches `labels`.
 fn takes(selector: &Value, labels: &[(&str, &str)]) -> bool {
     let value = |key: &str| labels.iter().find(|(name, _)| *name == key).map(|it| it.1);
     let equal = selector["matchLabels"].as_object().is_none_or(|wanted| {
@@ -73,7 +73,7 @@ fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_o
     assert!(takes(pods, &[]));
     assert!(takes(pods, &[("getvpn.dev/inject", "enabled")]));
     assert!(!takes(pods, &[("getvpn.dev/inject", "disabled")]));
-    // A key server that is lost while the operator is away comes back without it.
+    // Key server pods bypass the webhook, so they can be recreated while the operator is down.
     assert!(!takes(pods, &[(labels::ROLE, labels::KEY_SERVER)]));
     assert!(takes(pods, &[(labels::ROLE, labels::MEMBER)]));
     assert_eq!(
@@ -146,7 +146,8 @@ fn a_limit_to_some_namespaces_limits_the_webhook_too() {
     let selector = &configuration["webhooks"][0]["namespaceSelector"];
     assert!(takes(selector, &namespace("blue")));
     assert!(!takes(selector, &namespace("green")));
-    // Pods that nobody could give a sidecar are not refused for want of one.
+    // In unwatched namespaces no sidecar is injected, so the admission policies must not reject
+    // pods there for lacking a sidecar.
     let policies = of_kind(&objects, "ValidatingAdmissionPolicy");
     let constraints = policies
         .iter()

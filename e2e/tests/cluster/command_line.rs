@@ -1,4 +1,4 @@
-//! `kubectl getvpn` on the cluster.
+//! Tests of `kubectl getvpn` against a real cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ const LIMIT: Duration = Duration::from_secs(400);
 const EVICTED: &str = "FQDN:right.e2e-command-line.member.getvpn";
 const GONE: &str = "FQDN:stolen.e2e-remade.member.getvpn";
 
-/// The plugin, used as a person with a kubeconfig would.
+/// A runner that invokes the kubectl plugin with a kubeconfig, as a user would.
 pub(crate) struct Plugin<'a> {
     space: &'a Namespace<'a>,
     kubeconfig: PathBuf,
 }
 
 impl<'a> Plugin<'a> {
-    /// With the administrator's kubeconfig.
+    /// Creates a runner that uses the administrator's kubeconfig.
     pub(crate) fn new(space: &'a Namespace<'a>) -> Self {
         Self::with(space, space.cluster.place.kubeconfig())
     }
@@ -40,7 +40,7 @@ impl<'a> Plugin<'a> {
         directory.join("kubectl-getvpn")
     }
 
-    /// Exit code, standard output and standard error.
+    /// Runs the plugin. Returns its exit code, stdout and stderr.
     pub(crate) fn run(&self, arguments: &[&str], input: Option<&str>) -> (i32, String, String) {
         let mut command = Command::new(Self::program());
         command
@@ -59,19 +59,20 @@ impl<'a> Plugin<'a> {
         )
     }
 
-    /// The answer of a command that succeeds, as JSON.
+    /// Runs a command with `-o json` until it succeeds, and parses its output.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let mut all = arguments.to_vec();
         all.extend(["-o", "json"]);
         serde_json::from_str(&self.succeeds(&all)).expect("JSON")
     }
 
-    /// The answer of a command that succeeds, again if need be: key servers may be electing a primary.
+    /// Runs a command until it succeeds, and returns its stdout. Retries are needed because the key
+    /// servers may be electing a primary.
     pub(crate) fn succeeds(&self, arguments: &[&str]) -> String {
         self.succeeds_with(arguments, None)
     }
 
-    /// The same for a command that reads `input`.
+    /// Runs a command with `input` on stdin until it succeeds, and returns its stdout.
     fn succeeds_with(&self, arguments: &[&str], input: Option<&str>) -> String {
         let what = format!("{arguments:?} to succeed");
         Cluster::wait_for(&what, LIMIT, || {
@@ -82,8 +83,10 @@ impl<'a> Plugin<'a> {
         .unwrap_or_else(|error| panic!("{error:#}"))
     }
 
-    /// Evicts or admits a member. An election, or an answer that comes too late, leaves open whether it was done: then the next
-    /// try finds no such member any more.
+    /// Evicts or admits a member, with retries.
+    ///
+    /// An attempt that fails because of an election or a late response may still have taken effect.
+    /// If the retry then finds no such member, that counts as success.
     fn changes_member(&self, arguments: &[&str]) {
         let mut open = false;
         let what = format!("{arguments:?} to succeed");
@@ -100,7 +103,8 @@ impl<'a> Plugin<'a> {
     }
 }
 
-/// Octets of every Secret of the namespace, as they stand in the Secret and in base64.
+/// Returns the base64-encoded values of all Secrets in the namespace, except for public
+/// certificates.
 fn secrets(space: &Namespace<'_>) -> Vec<String> {
     let list = space.json(&["secrets"]).expect("secrets");
     let items = list["items"].as_array().cloned().unwrap_or_default();
@@ -158,7 +162,7 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
             .contains("Needs attention")
     );
 
-    // A rehearsal changes nothing; a rekey makes the staged key current.
+    // A dry run changes nothing. A real rekey makes the staged key current.
     assert!(
         plugin
             .succeeds(&["rekey", "wan", "--dry-run"])
@@ -171,7 +175,7 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
         .find(|key| key["state"] == "Staged")
         .expect("a staged key");
     plugin.succeeds(&["rekey", "wan"]);
-    // Senders change after the activation delay.
+    // Senders switch to the new key after the activation delay.
     Cluster::wait_for("the staged key to be current", LIMIT, || {
         let keys = plugin.json(&["sa", "wan"]);
         let rows = keys.as_array().into_iter().flatten();
@@ -218,7 +222,8 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
         let output = command.output().expect("tar");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    // Each member is asked in its own namespace. One that does not answer at once is left out.
+    // The plugin queries each member in that member's namespace. It omits members that respond
+    // slowly, so retry.
     Cluster::wait_for("a dump with the members", LIMIT, || {
         let _ = std::fs::remove_file(&file);
         plugin.succeeds(&["sysdump", "--all-namespaces", "--file", &file]);
@@ -238,7 +243,7 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
     assert!(!dump.contains("PRIVATE KEY"));
 
     plugin.changes_member(&["evict", "wan", EVICTED]);
-    // The others change keys after the activation delay.
+    // The remaining members switch keys after the activation delay.
     Cluster::wait_for("the evicted member to be cut off", LIMIT, || {
         let (code, _, _) = plugin.run(&["connectivity-test", "wan"], None);
         Ok((code == 3).then_some(()))
@@ -252,8 +257,8 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
     assert!(complained.contains("`nothing`"), "{complained}");
 }
 
-/// What stays when a group is deleted and made again, or its key servers lose all volumes: the pods, which must drop the old
-/// keys and find the new ones.
+/// Pods keep running when their group is deleted and recreated, or when its key servers lose all
+/// volumes. They must drop the old keys and fetch the new keys.
 #[test]
 #[ignore = "needs a cluster"]
 fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothing_in_clear() {
@@ -276,7 +281,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     watch.protect(addresses.iter().copied());
     let to = addresses[1].to_string();
     let plugin = Plugin::new(&space);
-    // Stops the key server, and returns its process and the path of its store.
+    // Suspends the key server with SIGSTOP, and returns its PID and the path of its store.
     let stopped = || {
         let pod = space.json(&["pod", "wan-ks-0"]).expect("the pod");
         let pid = pod_process(&pod, Some("keyserver")).expect("its process");
@@ -289,7 +294,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     let (pid, store) = stopped();
     let snapshot = std::fs::read(store).expect("the store");
     signal(pid, "-CONT");
-    // It may be away, and stays out when it comes.
+    // An offline member can be evicted too, and is rejected when it connects.
     plugin.succeeds(&["evict", "wan", GONE]);
     let remembered = |formation: &str| {
         let what = "the status to say who is evicted";
@@ -322,7 +327,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
         let command = [&["delete", "--timeout=120s"], what].concat();
         space.kubectl(&command).expect("deleted");
     };
-    // With their volumes the key servers would go on where they were.
+    // Delete the volumes too, or the key servers would resume from their stored state.
     let volumes = ["persistentvolumeclaim", "--selector=getvpn.dev/group=wan"];
     let made_again = || {
         delete(&["getvpngroup", "wan"]);
@@ -330,7 +335,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
         space.apply(&group("wan", 1)).expect("applied again");
     };
     let without_volumes = || {
-        // They go when nobody uses them any more.
+        // The claims are only removed once no pod uses them, so do not wait.
         delete(&[&volumes[..], &["--wait=false"]].concat());
         delete(&[
             "pod",
@@ -349,7 +354,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
                 let _lost = cluster.exec(&space.name, "one", "main", &command);
             }
         });
-        // Also when an assertion fails: the scope waits for the load.
+        // Stop the load even if an assertion fails, because the scope waits for the load thread.
         let _end = Ending(&done);
         for (happened, (what, happens)) in ways.into_iter().enumerate() {
             let before = keys("one").expect("keys");
@@ -392,7 +397,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 
-/// Sets its flag when it goes.
+/// A guard that sets a flag when dropped.
 struct Ending<'a>(&'a AtomicBool);
 
 impl Drop for Ending<'_> {
@@ -401,7 +406,8 @@ impl Drop for Ending<'_> {
     }
 }
 
-/// Every replica of the operator enrols; none may do it with what the group had before.
+/// Every operator replica serves enrolment. No replica may use the stale CA of a deleted group with
+/// the same name.
 #[test]
 #[ignore = "needs a cluster"]
 fn a_group_that_is_made_again_is_joined_whichever_operator_answers() {
@@ -419,8 +425,9 @@ fn a_group_that_is_made_again_is_joined_whichever_operator_answers() {
             space
                 .pod_ready(pod, LIMIT)
                 .unwrap_or_else(|error| panic!("round {round}: {pod}: {error:#}"));
-            // Whom the key servers refuse gets another certificate after a minute, and would be ready then as well.
-            // The runtime writes the log on its own time.
+            // A member that the key servers reject enrols again after a minute and then also
+            // becomes ready, so count the enrolments. Poll because the container runtime writes the
+            // log asynchronously.
             let log = Cluster::wait_for("the log of the enrolment", LIMIT, || {
                 let log = space.kubectl(&["logs", pod, "-c", "getvpn"])?;
                 Ok(log.contains("\"enrolled\"").then_some(log))

@@ -11,7 +11,7 @@ use crate::node_members::registered;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Commands that change nothing.
+/// Read-only plugin commands.
 const COMMANDS: &[&str] = &[
     "groups -o json",
     "groups --array -o json",
@@ -49,7 +49,7 @@ fn exit_codes_and_json_paths_of_the_plugin_of_every_release_are_kept() {
     })
     .expect("a status");
 
-    // Some fields appear only when the operator has asked the key servers again.
+    // Some fields appear only after the operator has polled the key servers again.
     let mut interface = Interface::default();
     Cluster::wait_for("every recorded path", Duration::from_secs(90), || {
         for command in COMMANDS {

@@ -1,4 +1,5 @@
-//! Whatever is killed, members that run go on.
+//! Checks that running members keep forwarding traffic when getvpn or Kubernetes components are
+//! killed.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::NODES;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// How long the API server stays away: ten minutes at full size.
+/// Returns the duration of the API server outage: 45 seconds, or ten minutes with `GETVPN_FULL`.
 fn api_server_away() -> Duration {
     let full = std::env::var_os("GETVPN_FULL").is_some();
     Duration::from_secs(if full { 600 } else { 45 })
@@ -59,7 +60,7 @@ impl<'a> Pair<'a> {
         .expect("traffic")
     }
 
-    /// Runs traffic while `act` breaks something; what became of it.
+    /// Sends traffic while `disrupt` runs, and returns the traffic report.
     fn while_broken(&self, what: &str, act: impl FnOnce()) -> Report {
         let traffic = self.traffic();
         act();
@@ -93,7 +94,8 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// How often the containers of a pod were started again; nothing while one of them is not ready.
+/// Returns the total restart count of a pod's containers, or `None` while any container is not
+/// ready.
 fn restarts(pod: &Value) -> Option<u64> {
     let containers = pod["status"]["containerStatuses"].as_array()?;
     let counts = containers.iter().map(|container| {
@@ -103,7 +105,7 @@ fn restarts(pod: &Value) -> Option<u64> {
     counts.sum()
 }
 
-/// A program of the cluster.
+/// Looks up the cluster process called `name` on `machine`.
 pub(crate) fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
     let records = Records::read(&cluster.place.state).expect("records");
     let process = records.find(name, Some(machine));
@@ -112,9 +114,10 @@ pub(crate) fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
         .clone()
 }
 
-/// What a service manager would do.
+/// Restarts the cluster processes that are not running, as a service manager would.
 pub(crate) fn start_what_is_missing() {
-    // Cargo would wait for the lints that run beside the tests.
+    // Run the xtask binary directly, because `cargo xtask` would wait for the lints that run
+    // concurrently.
     let running = std::env::current_exe().expect("this program");
     let xtask = running.with_file_name("../xtask");
     let status = Command::new(xtask)
@@ -132,7 +135,7 @@ pub(crate) fn signal(process: i32, signal: &str) {
     assert!(sent.success());
 }
 
-/// Lets a stopped program go on, and the `nsenter` that brought it into its machine and stopped with it.
+/// Resumes a stopped process and its parent `nsenter`, which stops whenever its child does.
 pub(crate) fn go_on(process: i32) {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it is there");
     let (_, fields) = stat.rsplit_once(") ").expect("a state");
@@ -183,7 +186,8 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
     assert_eq!(report.lost(), 0, "{report:?}");
 
     let report = pair.while_broken("a kubelet killed and started again", || {
-        // Until it is gone: what still ends counts as running, and would not be started again.
+        // `kill` waits for the exit. A process that is still exiting counts as running and would
+        // not be restarted.
         let kubelet = process(&cluster, "kubelet", NODES[0]);
         kubelet.kill().expect("it ends");
         start_what_is_missing();
@@ -204,7 +208,7 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
     });
     assert_eq!(report.lost(), 0, "{report:?}");
 
-    // A sidecar that dies loses what arrives meanwhile, and lets nothing through unencrypted.
+    // While a sidecar is down, its pod loses inbound packets, but no plaintext gets through.
     let report = pair.while_broken("a sidecar killed", || {
         let object = pair.space.json(&["pod", "right"]).expect("its pod");
         signal(

@@ -1,4 +1,4 @@
-//! Objects of users that have the names which a group needs.
+//! Tests name conflicts between a group's generated objects and objects that the user owns.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// A certificate of the site for the administrators of `news`, and a ConfigMap; in base64 the octets do not matter.
+/// A user's TLS Secret and ConfigMap whose names conflict with objects of the group `news`. The
+/// base64 contents are arbitrary.
 const THEIRS: &str = "apiVersion: v1
 kind: Secret
 metadata: { name: news-admin }
@@ -51,7 +52,8 @@ fn a_group_leaves_objects_of_others_alone_and_is_ready_once_its_names_are_free()
     .expect("told");
     assert_eq!(theirs(&space), before);
 
-    // What the group made goes with it, so what belongs to it was looked for.
+    // The group's own Service is deleted with the group, which shows that garbage collection has
+    // run.
     space.json(&["service", "news-ks"]).expect("of the group");
     space
         .kubectl(&["delete", "getvpngroup", "news", "--timeout=120s"])

@@ -1,4 +1,5 @@
-//! A member that is no pod of the operator's: certificate and configuration by the plugin, and a registration with them.
+//! Tests a gateway, a member that the operator does not inject. The plugin provides its certificate
+//! and configuration, and the gateway registers with them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +16,8 @@ const LIMIT: Duration = Duration::from_secs(400);
 const IMAGE: &str = concat!("getvpn/gm-sidecar:", env!("CARGO_PKG_VERSION"));
 const BINDING: &str = "e2e-gateway-requests";
 
-/// The GroupMember, and an account that may have its certificates and nothing else.
+/// The gateway's GroupMember, and a ServiceAccount that may only request certificates for that
+/// GroupMember.
 pub(crate) const GATEWAY: &str = "apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata: { name: edge }
@@ -38,7 +40,8 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: edge-certifica
 subjects: [{ kind: ServiceAccount, name: edge }]
 ";
 
-/// A machine of its own network with the program and its files, which no webhook touches.
+/// Returns the manifest of a pod that simulates a gateway host. The pod runs `gm-sidecar` with
+/// mounted files, and the webhook does not modify it.
 fn machine() -> String {
     format!(
         "apiVersion: v1
@@ -71,7 +74,7 @@ spec:
     )
 }
 
-/// A kubeconfig of the account `edge`.
+/// Writes a kubeconfig for the ServiceAccount `edge` to `directory`, and returns its path.
 fn account(space: &Namespace<'_>, directory: &Path) -> PathBuf {
     let config = space
         .kubectl(&["config", "view", "--minify", "--flatten", "-o", "json"])
@@ -90,7 +93,8 @@ fn read(directory: &Path, name: &str) -> String {
     fs::read_to_string(directory.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Starts the pod `machine` as the gateway `edge`, whose certificate is among `files`, and waits until it is registered.
+/// Starts the pod `machine` as the gateway `edge` with the certificate in `files`, and waits until
+/// the gateway has registered.
 pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
     let configuration = Plugin::new(space).succeeds(&["member", "config", "edge"]);
     fs::write(files.join("gm.yaml"), configuration).expect("written");
@@ -125,7 +129,8 @@ pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
 fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_with_it() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-gateway").expect("a namespace");
-    // The member reaches them by one address, and has to stay with one of them.
+    // The gateway reaches all three key servers through one address, so its exchange must stick to
+    // one server.
     space.apply(&group("wan", 3)).expect("applied");
     space.apply(GATEWAY).expect("applied");
     let binding = json!({
@@ -152,7 +157,8 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
     let administrator = Plugin::new(&space);
     let edge = Plugin::with(&space, account(&space, home.path()));
 
-    // First and second certificate: the key stays, and only its owner can read it.
+    // Issue and then renew the certificate. The private key is reused, and only its owner can read
+    // it.
     let (code, said, complained) = certify(&edge, "edge");
     assert_eq!(code, 0, "{complained}");
     let identity = format!("edge.{}.member.getvpn", space.name);
@@ -168,7 +174,7 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
     assert_eq!(read(files.path(), "member.key"), key);
     assert_ne!(read(files.path(), "chain.pem"), chain);
 
-    // What is refused, and why.
+    // Invalid requests are rejected with the matching reason.
     for (who, member, reason) in [
         (&edge, "wan", "NotAllowed"),
         (&edge, "nothing", "NotAllowed"),
@@ -191,9 +197,9 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
     let binding = ["delete", "clusterrolebinding", BINDING];
     cluster.kubectl(&binding).expect("deleted");
 
-    // Key servers take it.
+    // The key servers accept the certificate.
     start(&space, files.path());
-    // The key server that is asked may hear of the registration a moment after the one that made it.
+    // The queried key server may lag behind the key server that handled the registration, so poll.
     Cluster::wait_for("the gateway in the list of members", LIMIT, || {
         let members = administrator.json(&["members", "wan"]).to_string();
         anyhow::ensure!(members.contains(&identity), "{members}");

@@ -1,4 +1,5 @@
-//! The webhook and the enrolment endpoint, asked by the real API server and by those who should not ask.
+//! Tests the injection webhook through a real API server, and the enrolment endpoint with
+//! authorized and unauthorized callers.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::node_members::add_on_nodes;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// The pod as the API server would store it.
+/// Creates the pod in a server-side dry run, and returns it as the API server would store it.
 fn admitted(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Value, String> {
     cluster
         .kubectl_with(
@@ -45,12 +46,13 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
     let space = Namespace::new(&cluster, "e2e-injection").expect("a namespace");
     space.apply(&group("wan", 1)).expect("applied");
     let chosen = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
-    // At once, whether or not the watches of the webhook have shown it the GroupMember yet.
+    // Injection must work immediately, even if the webhook's watch has not delivered the
+    // GroupMember yet.
     let once = admitted(&cluster, &space.name, &chosen).expect("injected");
     assert_eq!(once["spec"]["initContainers"][0]["name"], "getvpn");
     let again = admitted(&cluster, &space.name, &chosen).expect("injected");
     assert_eq!(without_times(once.clone()), without_times(again));
-    // What was injected once is left as it is.
+    // An already injected pod is left unchanged.
     let mut whole = once.clone();
     for field in [
         "creationTimestamp",
@@ -84,7 +86,8 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
     let opted_out = chosen.replace("app: chosen", "getvpn.dev/inject: disabled");
     let opted_out = admitted(&cluster, &space.name, &opted_out).expect("accepted");
     assert!(opted_out["spec"]["initContainers"].is_null(), "{opted_out}");
-    // Namespaces without the label never ask. Some clusters want more of the pods there.
+    // Pods in namespaces without the injection label never reach the webhook. Hardened clusters
+    // require a seccomp profile there.
     let outside = chosen.replace(
         "      runAsNonRoot: true\n",
         "      runAsNonRoot: true\n      seccompProfile: { type: RuntimeDefault }\n",
@@ -92,7 +95,8 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
     let outside = admitted(&cluster, "default", &outside).expect("accepted");
     assert!(outside["spec"]["initContainers"].is_null(), "{outside}");
 
-    // A pod in its node's network is let in, and whoever uses the GroupMember learns that it is not encrypted.
+    // A hostNetwork pod is admitted. A GroupMember condition and an Event report that its traffic
+    // is not encrypted.
     let on_host = member_pod("on-host", "wan", NODES[0], &["sleep", "86400"], "")
         .replace("spec:\n", "spec:\n  hostNetwork: true\n");
     space.apply(&on_host).expect("accepted");
@@ -109,7 +113,7 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
     })
     .expect("it is told");
 
-    // A sidecar that another webhook stripped.
+    // The pod is rejected if another webhook has stripped the sidecar's `restartPolicy`.
     let mut stripped = whole.clone();
     stripped["spec"]["initContainers"][0]
         .as_object_mut()
@@ -126,7 +130,7 @@ fn the_webhook_answers_quickly() {
     let space = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
     space.apply(&group("wan", 1)).expect("applied");
     let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
-    // A machine that is busy with something else holds up a webhook as well: one undisturbed series is enough.
+    // Other load on the machine also delays the webhook, so one fast series of requests is enough.
     Cluster::wait_for("99 of 100 judgements within 25.6 ms", LIMIT, || {
         let before = judged(&cluster);
         for _ in 0..100 {
@@ -140,7 +144,8 @@ fn the_webhook_answers_quickly() {
     .expect("quick");
 }
 
-/// Pods that all operators together have judged, and those of them that took at most 25.6 ms.
+/// Returns the number of pods that all operator replicas have reviewed, and how many of these
+/// reviews took at most 25.6 ms.
 fn judged(cluster: &Cluster) -> (f64, f64) {
     let of = |what| cluster.of_operators(what).expect("metrics");
     (
@@ -149,13 +154,15 @@ fn judged(cluster: &Cluster) -> (f64, f64) {
     )
 }
 
-/// What the enrolment endpoint says to a token. It asks to try again (503) while the API server is slow, as members do.
+/// Sends an enrolment request with `token`, and returns the HTTP status and body.
+///
+/// Like a member, retries on 503, which the endpoint returns while the API server is slow.
 fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
     let service = cluster
         .json(&["-n", SYSTEM, "service", "getvpn-enrolment"])
         .expect("the Service");
     let address = service["spec"]["clusterIP"].as_str().expect("an address");
-    // Through a file, so that no token is in an argument list.
+    // Pass the token in a curl config file, so that it does not appear in the process arguments.
     let directory = tempfile::tempdir().expect("directory");
     let config = directory.path().join("curl");
     std::fs::write(
@@ -178,14 +185,15 @@ fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let (said, code) = text.rsplit_once('\n').expect("a code");
         let code: u16 = code.parse()?;
-        // 0 is what curl writes when nobody answered.
+        // curl prints status 0 when it received no response.
         anyhow::ensure!(![0, 503].contains(&code), "{code}: {said}");
         Ok(Some((code, said.to_owned())))
     })
     .expect("judged")
 }
 
-/// A Secret with a certificate for the key servers of the group `wan`, from an authority that the operator does not know.
+/// Creates a Secret with a key server certificate for the group `wan`, issued by a CA that the
+/// operator does not know.
 fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
     let directory = tempfile::tempdir().expect("directory");
     let [chain, key, trust] =
@@ -212,7 +220,8 @@ fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
     space.kubectl(&arguments).expect("a Secret");
 }
 
-/// Whoever certified the key servers: here it is the user.
+/// Enrolment must work regardless of who issued the key server certificate. This test uses a
+/// user-provided CA.
 #[test]
 #[ignore = "needs a cluster"]
 fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
@@ -225,7 +234,7 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
     );
     let group = group("wan", 1);
     assert!(group.contains(internal), "{group}");
-    // With an authority of one's own the operator wants to hear who may join.
+    // With a user-provided CA, the operator requires explicit authorization rules.
     let subjects =
         "identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: ['CN=*'] }";
     let group = group.replace(internal, own);
@@ -313,7 +322,8 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
         assert_eq!(code, expected, "{reason}: {said}");
         assert!(said.contains(reason), "{said}");
     }
-    // Neither a label nor a member on its node entitles a pod without a sidecar to the keys.
+    // A pod without a sidecar cannot enrol, even if it has the selected label or is protected by
+    // the node agent.
     let label = [
         "label",
         "--overwrite",
@@ -337,7 +347,7 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
     space
         .kubectl(&["delete", "pod", "chosen", "--timeout=300s"])
         .expect("deleted");
-    // The API server's own list of pods follows what it deletes.
+    // The API server's pod cache lags behind the deletion, so poll.
     Cluster::wait_for("the token of a pod that is gone", LIMIT, || {
         let (code, said) = enrol(&cluster, &late, &request("chosen"));
         anyhow::ensure!(code == 401, "{code}: {said}");

@@ -1,4 +1,4 @@
-//! Growing, shrinking, upgrading and losing key servers under traffic.
+//! Tests scaling, upgrading and losing key servers while traffic flows.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use crate::NODES;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Waits until so many key servers are ready and belong to the cooperation, and the group rests; how long it took.
+/// Waits until `replicas` key servers are ready and in the Raft cluster, and the group has finished
+/// reconciling. Returns the elapsed time.
 fn settled(space: &Namespace<'_>, replicas: usize) -> Duration {
     let begun = Instant::now();
     Cluster::wait_for(&format!("{replicas} key servers"), LIMIT, || {
@@ -25,7 +26,7 @@ fn settled(space: &Namespace<'_>, replicas: usize) -> Duration {
         let peers = status["keyServers"]["peers"].as_array().map_or(0, Vec::len);
         let current = status["observedGeneration"] == object["metadata"]["generation"];
         let summary = format!("{replicas}/{replicas}");
-        // What the status tells may be a moment old, and from before a pod went.
+        // The status may be stale and predate a pod deletion, so check the pods too.
         let pods = space.json(&["pods", "-l", "getvpn.dev/role=key-server"])?;
         let pods = pods["items"].as_array().cloned().unwrap_or_default();
         let ready = pods.iter().filter(|pod| is_ready(pod)).count();
@@ -67,7 +68,7 @@ fn scale(space: &Namespace<'_>, replicas: usize) -> Duration {
     settled(space, replicas)
 }
 
-/// Volumes that cannot grow, because the storage class does not let them, keep nothing else from being done.
+/// Asserts that rekeying and scaling still work while the storage class rejects a volume expansion.
 fn volumes_that_cannot_grow(space: &Namespace<'_>) {
     let reason = |status: &Value, kind: &str| -> Value {
         let conditions = status["conditions"].as_array();
@@ -81,7 +82,7 @@ fn volumes_that_cannot_grow(space: &Namespace<'_>) {
     space
         .kubectl(&["patch", "getvpngroup", "wan", "--type=merge", "-p", larger])
         .expect("patched");
-    // Longer than what the status can tell.
+    // This value is too long to fit in the status field.
     let request = format!("getvpn.dev/rekey-requested-at={}", "soon".repeat(100));
     space
         .kubectl(&["annotate", "getvpngroup", "wan", &request])
@@ -92,7 +93,7 @@ fn volumes_that_cannot_grow(space: &Namespace<'_>) {
     Cluster::wait_for("a rekey and a fourth key server", LIMIT, || {
         let object = space.json(&["getvpngroup", "wan"])?;
         let status = &object["status"];
-        // A moment without a quorum is an election; one that lasts would be a fault.
+        // A brief loss of quorum is just an election. Only a lasting loss fails the test.
         let done = reason(status, "KeyServersAvailable") != "QuorumLost"
             && reason(status, "Stalled") == "StorageRejected"
             && status["lastHandledRekeyRequest"].is_string()
@@ -143,7 +144,7 @@ fn key_servers_come_go_and_are_replaced_while_no_packet_is_lost_and_nobody_regis
         scale(&space, 3).as_secs_f64()
     );
 
-    // Another template: every pod is replaced, the primary last.
+    // Changing the pod template replaces every pod, with the primary last.
     let before = space
         .json(&["pods", "-l", "getvpn.dev/role=key-server"])
         .expect("pods");
@@ -175,7 +176,7 @@ fn key_servers_come_go_and_are_replaced_while_no_packet_is_lost_and_nobody_regis
     settled(&space, 3);
     println!("all three replaced: {:.1} s", begun.elapsed().as_secs_f64());
 
-    // A volume is lost with its pod, and somebody deletes the Secret that the next pod needs.
+    // Delete a pod together with its volume and the Secret that the replacement pod needs.
     space
         .kubectl(&["delete", "secret", "wan-ks-tls"])
         .expect("deleted");
@@ -232,7 +233,7 @@ fn volumes_grow_around_key_servers_that_run() {
         Ok(sizes.iter().all(|size| *size == "2Gi").then_some(()))
     })
     .expect("the volume and those to come");
-    // The StatefulSet was made again, which must not touch what runs.
+    // The operator recreated the StatefulSet, which must not restart the running pod.
     settled(&space, 1);
     assert_eq!(pod().expect("the key server"), before);
 }

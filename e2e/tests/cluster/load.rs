@@ -1,4 +1,5 @@
-//! TCP clients and servers in the networks of pods. They are threads of the test, so they see every reset and pause.
+//! TCP clients and servers in the network namespaces of pods. They run as threads of the test, so
+//! the test sees every reset and stall.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -33,7 +34,8 @@ pub(crate) fn serve(network: &PodNetwork) {
     });
 }
 
-/// A message needs a packet of full size, which no longer fits once it is encrypted.
+/// Message size. It is large enough to need a full-size packet, which exceeds the MTU once
+/// encrypted.
 const MESSAGE_BYTES: usize = 2000;
 
 pub(crate) fn connect(network: &str, to: SocketAddr) -> io::Result<TcpStream> {
@@ -55,23 +57,25 @@ struct Results {
     errors: Vec<String>,
 }
 
-/// Clients that make requests until this is dropped.
+/// A set of TCP clients that send requests until it is dropped.
 #[derive(Default)]
 pub(crate) struct Load {
     results: Arc<Mutex<Results>>,
-    /// Each client makes a request when it receives a sender, and then drops that.
+    /// One channel per client. A client that receives a `Sender` makes a request and then drops the
+    /// `Sender` to signal completion.
     clients: Vec<mpsc::Sender<mpsc::Sender<()>>>,
 }
 
 impl Load {
-    /// Opens a connection. An idle one makes requests only in [`Self::check`].
+    /// Adds a client with one long-lived connection. An idle client sends requests only during
+    /// [`Self::check`].
     pub(crate) fn keep_open(&mut self, from: &PodNetwork, to: SocketAddr, is_idle: bool) {
         let stream = connect(&from.name, to).expect("connected");
         let interval = if is_idle { Duration::MAX } else { INTERVAL };
         self.spawn(format!("{stream:?}"), interval, move || request(&stream));
     }
 
-    /// Makes each request on a new connection.
+    /// Adds a client that opens a new connection for each request.
     pub(crate) fn reconnect(&mut self, from: &PodNetwork, to: SocketAddr) {
         let network = from.name.clone();
         self.spawn(format!("{network} to {to}"), INTERVAL, move || {
@@ -103,11 +107,12 @@ impl Load {
         });
     }
 
-    /// Has every client make a request, and asserts that none has failed so far.
+    /// Triggers a request from every client, and asserts that no request has failed so far.
     pub(crate) fn check(&self, phase: &str) {
         for client in &self.clients {
             let (sender, done) = mpsc::channel();
-            // A client that has failed is in `errors`.
+            // Ignore send errors, because a client that has exited has recorded its failure in
+            // `errors`.
             drop(client.send(sender));
             done.recv().expect_err("the client only drops the sender");
         }

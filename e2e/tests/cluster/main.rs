@@ -1,5 +1,7 @@
-//! Tests on a real Kubernetes. They are ignored unless asked for, because they need `cargo xtask cluster up` and
-//! `cargo xtask cluster install`; `cargo xtask test --only cluster` does both and runs them.
+//! Tests against a real Kubernetes cluster.
+//!
+//! They are ignored by default because they need `cargo xtask cluster up` and
+//! `cargo xtask cluster install`. `cargo xtask test --only cluster` does both and runs the tests.
 
 mod command_line;
 mod compatibility;

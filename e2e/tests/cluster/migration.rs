@@ -1,4 +1,5 @@
-//! A clear network becomes an encrypted one, batch after batch, while its applications talk.
+//! Tests migrating a plaintext network to encryption in batches while applications keep sending
+//! traffic.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,9 +12,10 @@ use crate::load::{self, Load};
 use crate::{NODES, gateway};
 
 const LIMIT: Duration = Duration::from_secs(400);
-/// GroupMembers whose pods go over together.
+/// Names of the GroupMembers. The pods of each GroupMember migrate together.
 const BATCHES: [&str; 3] = ["first", "second", "third"];
-/// Pods, and the batch of each. The first has several; ten would be too many for the machines that run this.
+/// Pod names with their batches. Only the first batch has several pods, because ten pods would
+/// overload the test machines.
 const PODS: [(&str, &str); 5] = [
     ("first-0", "first"),
     ("first-1", "first"),
@@ -21,7 +23,7 @@ const PODS: [(&str, &str); 5] = [
     ("second-0", "second"),
     ("third-0", "third"),
 ];
-/// How long the applications talk at most; they end with the procedure.
+/// Maximum duration of the UDP streams, in seconds. The test stops them when the migration is done.
 const TALK_SECONDS: &str = "3600";
 
 fn pods_of(batch: &str) -> impl Iterator<Item = &'static str> {
@@ -30,7 +32,7 @@ fn pods_of(batch: &str) -> impl Iterator<Item = &'static str> {
         .map(|(pod, _)| pod)
 }
 
-/// A GroupMember for the pods of one batch.
+/// Returns the GroupMember manifest for one batch.
 fn batch(name: &str, direction: &str) -> String {
     format!(
         "---
@@ -45,7 +47,7 @@ spec:
     )
 }
 
-/// The group with its rule, and no GroupMember.
+/// Returns the manifest of a `ReceiveOnly` group with its rule but without a GroupMember.
 fn receiving_group() -> String {
     let text = group("wan", 1);
     let member = text.rfind("---").expect("a GroupMember at the end");
@@ -56,11 +58,11 @@ fn receiving_group() -> String {
     )
 }
 
-/// What members say they do with a group's flows.
+/// The access list action that a member reports when it requires encryption.
 const ENCRYPTED: &str = "encrypt";
 const OPTIONAL: &str = "encrypt, accept clear";
 
-/// Waits until a member does this with the group's flows.
+/// Waits until the member in `pod` applies `action` to the group's traffic.
 fn enforces(space: &Namespace<'_>, pod: &str, wanted: &str) {
     Cluster::wait_for(&format!("{pod} to {wanted}"), LIMIT, || {
         let state = space.member_state(pod)?;
@@ -71,13 +73,14 @@ fn enforces(space: &Namespace<'_>, pod: &str, wanted: &str) {
     .expect("in force");
 }
 
-/// Packets that a member encrypted and sent.
+/// Returns the number of packets that the member in `pod` has encrypted and sent.
 fn sent(space: &Namespace<'_>, pod: &str) -> u64 {
     let state = space.member_state(pod).expect("its state");
     state["packets"]["sent"].as_u64().expect("a count")
 }
 
-/// Waits until the status says that a batch has gone over: the direction is asked for, and all of its pods are in order.
+/// Waits until the batch's GroupMember has `direction` and its up-to-date status reports all pods
+/// as healthy.
 fn shown(space: &Namespace<'_>, name: &str, direction: &str) {
     let all = pods_of(name).count();
     let summary = format!("{all}/{all}");
@@ -90,7 +93,8 @@ fn shown(space: &Namespace<'_>, name: &str, direction: &str) {
     .expect("shown");
 }
 
-/// The talk of the applications, which ends with this: also when the procedure fails, since the test waits for them.
+/// A guard that stops the pods' UDP streams when dropped. Without it, a failed test would hang
+/// waiting for the streams.
 struct Talk<'a>(&'a Namespace<'a>);
 
 impl Drop for Talk<'_> {
@@ -104,7 +108,8 @@ impl Drop for Talk<'_> {
     }
 }
 
-/// What passes between the members until that is enough.
+/// Captures traffic between `addresses` until `is_done` returns true. Returns the ESP and plaintext
+/// packet counts.
 fn look(cluster: &Cluster, addresses: &[IpAddr], enough: impl Fn(&Seen) -> bool) -> (u64, u64) {
     let watch = ClusterWatch::start(cluster, &*NODES).expect("captures");
     watch.protect(addresses.iter().copied());
@@ -171,7 +176,8 @@ fn a_clear_network_is_encrypted_batch_by_batch_and_back_without_a_lost_packet() 
     }
 }
 
-/// The way there and back, while everybody talks.
+/// Migrates all batches to encryption and then the first batch back to plaintext, while traffic
+/// flows.
 fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
     let patch = |kind: &str, name: &str, direction: &str| {
         let patch = format!("{{\"spec\":{{\"direction\":\"{direction}\"}}}}");
@@ -184,7 +190,8 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
             assert_eq!(sent(space, pod), 0, "{pod} does not encrypt yet");
         }
         patch("groupmember", name, "InboundOptional");
-        // It encrypts now; who has not gone over still sends unencrypted, and nobody refuses either.
+        // This batch now encrypts. Later batches still send plaintext, and every member accepts
+        // both.
         let others_send_clear = number + 1 < BATCHES.len();
         let (esp, clear) = look(cluster, addresses, |seen| {
             let clear = seen.clear > 50 || !others_send_clear;
@@ -194,7 +201,7 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
             "{} of 3 batches: {esp} ESP, {clear} unencrypted",
             number + 1
         );
-        // Whoever looks at the GroupMembers sees how far this is.
+        // The GroupMember statuses show the progress of the migration.
         shown(space, name, "InboundOptional");
         for later in BATCHES.iter().skip(number + 1) {
             for pod in pods_of(later) {
@@ -203,7 +210,7 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
             shown(space, later, "Inherit");
         }
     }
-    // Everybody encrypts; now nobody needs to accept unencrypted packets any more, in whatever order they hear of it.
+    // All members now encrypt, so they can stop accepting plaintext in any order.
     for name in BATCHES {
         patch("groupmember", name, "Bidirectional");
     }
@@ -218,7 +225,7 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
     });
     println!("all: {esp} ESP, {clear} unencrypted");
     assert_eq!(clear, 0, "unencrypted protected traffic");
-    // And back: once everybody accepts unencrypted packets again, the first batch sends them.
+    // Roll back. Once all members accept plaintext again, the first batch stops encrypting.
     for name in BATCHES {
         patch("groupmember", name, "InboundOptional");
     }

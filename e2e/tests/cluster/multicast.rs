@@ -1,4 +1,4 @@
-//! Multicast in pod networks, which carry none between nodes.
+//! Tests multicast on a pod network that does not forward multicast between nodes.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::NODES;
 use crate::node_members::{add_on_nodes, placed};
 
 const LIMIT: Duration = Duration::from_secs(400);
-/// The group address of the test's stream.
+/// The multicast group address of the test stream.
 const STREAM: &str = "239.1.1.1";
 
 #[test]
@@ -33,7 +33,7 @@ fn multicast_reaches_members_on_every_node_by_copies() {
     let receive = ["probe", "multicast-count", STREAM, "9000", "100"];
     for (name, node) in [("near", NODES[0]), ("far", NODES[1])] {
         let pod = member_pod(name, placed(node), node, &receive, "");
-        // It ends when it has heard enough.
+        // The receiver exits after it has received enough packets, and must not be restarted.
         let pod = pod.replace("spec:\n", "spec:\n  restartPolicy: Never\n");
         space.apply(&pod).expect("applied");
     }
@@ -49,7 +49,8 @@ fn multicast_reaches_members_on_every_node_by_copies() {
     let send = |program: &[&str]| cluster.exec(&space.name, "sender", "main", program);
     let heard = std::thread::scope(|scope| {
         let sending = scope.spawn(|| send(&stream));
-        // The operator tells the sender who the receivers are, some time after they are ready.
+        // The operator sends the receiver list to the sender some time after the receivers are
+        // ready.
         let heard = Cluster::wait_for("both to hear the stream", LIMIT, || {
             let [near, far] =
                 ["near", "far"].map(|pod| space.kubectl(&["logs", pod, "-c", "main"]));
@@ -57,7 +58,7 @@ fn multicast_reaches_members_on_every_node_by_copies() {
             let whole = logs.iter().all(|log| log.contains("\"different\":"));
             Ok(whole.then_some(logs))
         });
-        // Also when they did not hear it: the test waits for the sender.
+        // Stop the sender even if reception failed, because the scope waits for the sender thread.
         send(&["touch", "/tmp/enough"]).expect("told");
         sending.join().expect("no panic").expect("sent");
         heard

@@ -1,4 +1,4 @@
-//! One group for the pods of several namespaces.
+//! Tests a group that is shared by pods in several namespaces.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn join(space: &Namespace<'_>, placement: &str) {
     space.apply(&member.to_string()).expect("applied");
 }
 
-/// Starts a pod that answers by HTTP, behind a Service of the same name.
+/// Starts an HTTP server pod behind a Service of the same name.
 fn serve(space: &Namespace<'_>, name: &str, node: &str) -> Result<()> {
     space.apply(&member_pod(
         name,
@@ -96,7 +96,7 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     join(&data, "Node");
     nodes_labelled(&data);
 
-    // A GroupMember alone is not enough.
+    // A GroupMember is not enough to join: the group must also allow the namespace.
     wait_for_reason(&front, "NotAllowed");
     let refused = serve(&front, "web", NODES[0]).expect_err("refused");
     assert!(format!("{refused:#}").contains("NotAllowed"), "{refused:#}");
@@ -114,7 +114,8 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     wait_for_members(&platform, "3/3", &all);
     wait_for_reason(&front, "Ready");
 
-    // Members drop what the node translates for them, because it arrives unencrypted.
+    // Members drop Service traffic that the node DNATs, because it arrives unencrypted. Wait until
+    // the members translate the Services themselves.
     let pairs = [
         (web, api),
         (web, db),

@@ -1,4 +1,5 @@
-//! NetworkPolicies hold inside of encrypted packets. The cluster's own network enforces none, so what is blocked is blocked by members.
+//! Checks that NetworkPolicies are enforced on encrypted traffic. The test cluster's CNI enforces
+//! no policies, so only members can block a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -13,14 +14,15 @@ use crate::NODES;
 use crate::node_members::{add_on_nodes, placed};
 
 const LIMIT: Duration = Duration::from_secs(400);
-/// How long an answer may take. Where one should come, it is asked for again.
+/// Timeout for one response. Connections that are expected to succeed are retried.
 const ANSWER: Duration = Duration::from_millis(400);
 
-/// Set it to check the cases themselves: the pods are no members then, and you run a program of others that enforces policies on
-/// the nodes.
+/// Environment variable for validating the test cases themselves. If it is set, the pods join no
+/// group, and you must run a third-party NetworkPolicy controller on the nodes.
 const UNENCRYPTED: &str = "GETVPN_POLICIES_UNENCRYPTED";
 
-/// Policies, and which connections they let through. Each connection is made to the pod, to a cluster IP and to a node port.
+/// Test cases: NetworkPolicies and the connections that they allow. Each connection is tried via
+/// the pod IP, a cluster IP and a node port.
 const CASES: &str = include_str!("../../../operator/core/tests/network-policies.yaml");
 
 #[derive(Clone)]
@@ -31,7 +33,7 @@ struct Connection {
     udp: bool,
 }
 
-/// Answers every connection and datagram at a port of a pod.
+/// Starts a TCP or UDP echo server on `port` in a pod's network namespace.
 fn serve(network: &str, port: u16, udp: bool) {
     let at = (Ipv4Addr::UNSPECIFIED, port);
     if udp {
@@ -57,7 +59,8 @@ fn serve(network: &str, port: u16, udp: bool) {
     });
 }
 
-/// Exposes a port of the pod `to`, and returns the cluster IP and the node port at which the pod `from` reaches it.
+/// Exposes a port of the pod `to`, and returns the cluster IP and the node port at which the pod
+/// `from` reaches it.
 fn through_service(
     space: &Namespace<'_>,
     (from, to): (&str, &str),
@@ -88,7 +91,7 @@ fn answered(connection: &Connection) -> bool {
         if connection.udp {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
             socket.set_read_timeout(Some(ANSWER))?;
-            // What the firewall drops is refused at once.
+            // The send fails immediately if the local firewall drops the packet.
             socket.send_to(b"?", connection.to)?;
             return socket.recv(&mut [0; 8]).map(drop);
         }
@@ -161,7 +164,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         let [from, "to", to, protocol, port] = words[..] else {
             panic!("{words:?}");
         };
-        // There is no gateway here.
+        // Skip connections that involve the gateway, because this test has no gateway.
         let (_, from) = addresses.get(from)?;
         let (address, network) = addresses.get(to)?;
         let (port, udp) = (port.parse().expect("a port"), protocol == "UDP");
@@ -194,7 +197,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         let changed = Instant::now();
         let agreed = Cluster::wait_for("members to follow", Duration::from_secs(30), || {
             let after = changed.elapsed();
-            // Twice: what was in force a moment ago may agree for a moment.
+            // Check twice, because an intermediate policy may briefly give the expected result.
             for _ in 0..2 {
                 let passing = passing(&connections);
                 anyhow::ensure!(
@@ -241,7 +244,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
             .unwrap_or_else(|error| panic!("{name} cut a connection: {error}"));
     }
 
-    // A pod's own labels count, too, from the moment that it gets them.
+    // A change to a pod's own labels also takes effect immediately.
     space
         .kubectl(&["delete", "networkpolicies", "--all"])
         .expect("deleted");

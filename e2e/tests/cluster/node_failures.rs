@@ -1,4 +1,5 @@
-//! Whatever happens to a node and its agent, its pods send nothing unencrypted, and come back.
+//! Checks that pods protected by the node agent leak no plaintext and recover when their node or
+//! its agent fails.
 
 use std::fs;
 use std::io::Write as _;
@@ -21,7 +22,7 @@ use crate::{NODES, gateway};
 const LIMIT: Duration = Duration::from_secs(400);
 const AGENTS: &str = "daemonset/getvpn-node-agent";
 const AGENT: &str = "getvpn.dev/role=node-agent";
-/// Where the workloads send to from their first moment on.
+/// The UDP port to which the workloads send as soon as they start.
 const PORT: u16 = 7001;
 
 const SIDECARS: &str = "apiVersion: getvpn.dev/v1alpha1
@@ -30,10 +31,11 @@ metadata: { name: sidecars }
 spec: { groupRef: { name: wan }, podSelector: { matchLabels: { app: sidecar } } }
 ";
 
-/// A sidecar and a gateway on the first node, and workloads without privilege on the second.
+/// A test fixture with a sidecar and a gateway on the first node, and unprivileged workloads on the
+/// second node.
 struct Site<'a> {
     space: Namespace<'a>,
-    /// Of the sidecar and of the gateway.
+    /// Addresses of the sidecar pod and the gateway.
     peers: [IpAddr; 2],
 }
 
@@ -52,7 +54,8 @@ impl<'a> Site<'a> {
         Plugin::new(&space).succeeds(&["member", "certificate", "edge", "--directory", &place]);
         gateway::start(&space, files.path());
         let peers = ["sidecar", "machine"].map(|it| space.pod_ready(it, LIMIT).expect("ready"));
-        // The two go on; whatever comes now has to do without privilege.
+        // The sidecar and the gateway keep running. All later pods must meet Pod Security
+        // `restricted`.
         enforce_restricted(&space);
         nodes_labelled(&space);
         Self { space, peers }
@@ -101,7 +104,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Runs traffic from the StatefulSet to the sidecar and back while `act` breaks something; what became of it.
+    /// Sends traffic in both directions between the StatefulSet pod and the sidecar pod while
+    /// `disrupt` runs. Returns a report per direction.
     fn while_broken(&self, what: &str, act: impl FnOnce()) -> [Report; 2] {
         let end = |name: &str| {
             let network = PodNetwork::of(self.space.cluster, &self.space.name, name);
@@ -136,7 +140,7 @@ impl<'a> Site<'a> {
         settled.expect("all are ready");
     }
 
-    /// The pod of the second node's agent.
+    /// Returns the agent pod on the second node.
     fn agent(&self) -> anyhow::Result<Value> {
         let there = format!("--field-selector=spec.nodeName={}", NODES[1]);
         let pods = self
@@ -148,8 +152,10 @@ impl<'a> Site<'a> {
         stays.ok_or_else(|| anyhow::anyhow!("no agent"))
     }
 
-    /// Checks that running pods are reported while the second node has no agent, and that the new pod `unchained` waits although
-    /// the runtime does not call the network plugin.
+    /// Checks that running pods are reported as not ready while the second node has no agent.
+    ///
+    /// Also checks that the new pod `unchained` stays pending even though the container runtime
+    /// does not call the CNI plugin.
     fn without_agent(&self, networks: &Path) {
         let wait = |condition: &str, object: &str| {
             let waited = self
@@ -199,7 +205,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     let cluster = Cluster::running().expect("a cluster");
     let site = Site::new(&cluster);
     let space = &site.space;
-    // All that the workloads send passes this node, which stays.
+    // Capture on the first node, which stays up and sees all traffic from the workloads.
     let watch = ClusterWatch::start(&cluster, &NODES[..1]).expect("a capture");
     watch.protect_port(PORT);
     watch.protect(site.peers);
@@ -210,7 +216,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     };
     protect();
 
-    // As if a new agent had come, and were removed again before it was ready.
+    // Simulate a new agent that requests a handover and is removed before it becomes ready.
     let node = process(&cluster, "init", NODES[1]).pid;
     let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
     let mut successor = UnixStream::connect(&socket).expect("the agent");
@@ -254,7 +260,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     };
     let networks = cluster.place.machine(NODES[1]).join("lib/cni/net.d");
 
-    // The agent is gone, and the runtime does not call its plugin.
+    // Remove the agent, and stop the container runtime from calling the agent's CNI plugin.
     only(elsewhere.clone());
     site.without_agent(&networks);
     only(Value::Null);
@@ -265,7 +271,8 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
         .expect("deleted");
     site.settled(AGENTS);
 
-    // The node starts without its agent, and its network plugin has written its configuration again.
+    // Reboot the node without its agent, and simulate the primary CNI plugin rewriting its
+    // configuration.
     e2e_cluster::up::reboot(&cluster.place, NODES[1], || {
         only(elsewhere);
         let gone = || Ok(site.agent().is_err().then_some(()));

@@ -1,4 +1,4 @@
-//! Members that agents of the nodes run, for pods that may have no privilege.
+//! Tests of members that the node agent runs on behalf of unprivileged pods.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use crate::command_line::Plugin;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// The `spec` of a pod as Pod Security `restricted` wants it.
+/// Returns a pod `spec` that satisfies Pod Security `restricted`.
 pub(crate) fn restricted(node: &str, command: &[&str]) -> Value {
     json!({
         "nodeName": node,
@@ -30,21 +30,24 @@ pub(crate) fn restricted(node: &str, command: &[&str]) -> Value {
     })
 }
 
-/// A pod that the GroupMember of [`group`] `wan` chooses.
+/// Returns the manifest of a pod that the GroupMember of [`group`] `wan` selects.
 pub(crate) fn pod(name: &str, spec: &Value) -> String {
     let metadata = json!({ "name": name, "labels": { "app.kubernetes.io/part-of": "wan" } });
     json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec }).to_string()
 }
 
-/// Waits until the operator has labelled the nodes for a GroupMember with `placement: Node`. The scheduler would; a kubelet refuses a
-/// pod that names it too early.
+/// Waits until the operator has labelled the nodes for a GroupMember with `placement: Node`.
+///
+/// The scheduler would wait for the label, but test pods set `nodeName`, and the kubelet rejects
+/// them if the label is still missing.
 pub(crate) fn nodes_labelled(space: &Namespace<'_>) {
     let label = r"--for=jsonpath={.metadata.labels.getvpn\.dev/node-agent}=ready";
     let wait = ["wait", "nodes", "--all", label, "--timeout=400s"];
     space.cluster.kubectl(&wait).expect("labelled");
 }
 
-/// Adds a second GroupMember to [`group`] `wan`, for members on nodes; `more` is written into its `spec`.
+/// Adds a second GroupMember with `placement: Node` to [`group`] `wan`. `extra_spec` is appended to
+/// its `spec`.
 pub(crate) fn add_on_nodes(space: &Namespace<'_>, more: &str) {
     let member = format!(
         "apiVersion: getvpn.dev/v1alpha1
@@ -60,7 +63,8 @@ spec:
     nodes_labelled(space);
 }
 
-/// The `group` for [`member_pod`] by which pods of the first node get a sidecar, and the others a member by [`add_on_nodes`].
+/// Returns the `group` argument for [`member_pod`]. Pods on the first node get a sidecar. Pods on
+/// other nodes are selected by the GroupMember from [`add_node_group_member`].
 pub(crate) fn placed(node: &str) -> &'static str {
     if node == NODES[0] { "wan" } else { "on-nodes" }
 }
@@ -73,14 +77,14 @@ pub(crate) fn enforce_restricted(space: &Namespace<'_>) {
 
 pub(crate) fn ping(space: &Namespace<'_>, from: &str, to: IpAddr) -> anyhow::Result<String> {
     let ping = ["ping", "-c", "3", "-i", "0.05", "-W", "1", &to.to_string()];
-    // kubectl chooses a pod of a workload, such as `deployment/web`.
+    // For a workload reference such as `deployment/web`, let kubectl pick the pod.
     if from.contains('/') {
         return space.kubectl(&[&["exec", from, "-c", "main", "--"], &ping[..]].concat());
     }
     space.cluster.exec(&space.name, from, "main", &ping)
 }
 
-/// Waits until so many pods are registered by the GroupMember `name`, and no others take part.
+/// Waits until the GroupMember `name` has exactly `pods` pods and all of them are registered.
 pub(crate) fn registered(space: &Namespace<'_>, name: &str, pods: usize) {
     Cluster::wait_for("the pods to be registered", LIMIT, || {
         let status = &space.json(&["groupmember", name])?["status"];
@@ -115,7 +119,7 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
     let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
     watch.protect(addresses);
     ping(&space, "left", addresses[1]).expect("answered");
-    // The Service answers by its name, whichever end it chooses.
+    // The Service is reachable by name, whichever endpoint is selected.
     Cluster::wait_for("the Service to answer", LIMIT, || {
         let said = space.kubectl(&["exec", "left", "--", "probe", "tcp-get", "web:80", "8"])?;
         let said: Value = serde_json::from_str(&said)?;
@@ -136,7 +140,8 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
     );
     let log = plugin.succeeds(&["logs", "left"]);
     assert!(log.contains("enrolled"), "{log}");
-    // The node is no member, and outside of the group's rules, as a Prometheus may be.
+    // Scrape from the node. Like many Prometheus servers, the node is not a member and is not
+    // covered by the group's rules.
     let mut scrape = cluster.on_machine(NODES[1], "curl");
     scrape.args([
         "-sf",
@@ -154,7 +159,8 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 
-/// Tries the ways that the capability NET_RAW opens from a pod's network to `to`; says by which a packet left.
+/// A Python script that tries to bypass the member with the socket features that `CAP_NET_RAW`
+/// allows. It prints the name of each method that sent a packet.
 const RAW_SOCKETS: &str = "
 import socket, sys
 from scapy.all import Ether, IP, UDP
@@ -214,7 +220,8 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
     let mut client = client.expect("inside").expect("connected");
     let (mut server, _) = listener.accept().expect("accepted");
     server.set_read_timeout(Some(LIMIT)).expect("set");
-    // More than a packet of the link holds: the connection has to learn that encrypted ones hold less.
+    // Send more than the link MTU, so that the connection has to adapt to the smaller MTU of
+    // encrypted traffic.
     let mut carries = || {
         client.write_all(&[7; 8000]).expect("sent");
         server
@@ -230,7 +237,7 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
     };
     assert_eq!(ways_around(&left, addresses), ["frame", "direct", "mark"]);
 
-    // One is chosen by a new GroupMember, the other by its new label.
+    // `left` joins because a new GroupMember selects it. `right` joins because its label changes.
     let objects = group("wan", 1) + "  placement: Node\n";
     space.apply(&objects).expect("applied");
     registered(&space, "wan", 1);
@@ -248,9 +255,9 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
     });
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 
-    // The operator may make members of pods, and change nothing else of them.
+    // The operator may mark pods as members, but must not change anything else in them.
     let operator = format!("--as=system:serviceaccount:{SYSTEM}:getvpn-operator");
-    // kubectl reads what it patches.
+    // Grant read access, because kubectl reads an object before patching it.
     let account = format!("--serviceaccount={SYSTEM}:getvpn-operator");
     let role = [
         "create",

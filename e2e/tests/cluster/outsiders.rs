@@ -1,4 +1,4 @@
-//! Pods without a part in a group that its members meet unencrypted.
+//! Tests plaintext traffic between members and outsiders, which are pods outside the group.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::command_line::Plugin;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// An ingress controller, as far as a member can tell.
+/// Returns the manifest of a pod that stands in for an ingress controller.
 fn ingress(node: &str) -> String {
     format!(
         "apiVersion: v1
@@ -66,7 +66,7 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
     space
         .kubectl(&["patch", "groupmember", "wan", "--type=merge", "-p", flow])
         .expect("accepted");
-    // A request that comes too early is repeated by TCP.
+    // No wait is needed: TCP retransmits if the request arrives before the bypass is active.
     assert_eq!(failed(&edge, "ingress", server), 0);
     assert_eq!(failed(&space, "client", server), 0, "members encrypt");
 
@@ -76,7 +76,7 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
     edge.pod_ready("ingress", LIMIT).expect("ready");
     assert_eq!(failed(&edge, "ingress", server), 0, "at another address");
 
-    // A node sends to its own pods from an address that the rule covers.
+    // A node reaches its own pods from a source address that the group's rule covers.
     let is_answered = |to: &str| {
         Cluster::wait_for(&format!("an answer from {to}"), LIMIT, || {
             let mut curl = cluster.on_machine(NODES[0], "curl");

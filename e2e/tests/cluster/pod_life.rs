@@ -1,4 +1,5 @@
-//! From the first init container to the end of a Job.
+//! Tests the lifecycle of protected pods: init containers, ephemeral containers, Job completion and
+//! deletion.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,8 @@ fn jobs_end_init_containers_are_protected_ephemeral_ones_work_and_pods_go_quickl
     space.group_ready("wan", LIMIT).expect("key servers");
     let server = space.pod_ready("server", LIMIT).expect("ready");
 
-    // Its init container reaches a member already, which it can only when it is encrypted.
+    // The Job's init container connects to a member, which only succeeds if its traffic is already
+    // encrypted.
     space
         .apply(&format!(
             "apiVersion: batch/v1
@@ -84,7 +86,8 @@ spec:
     space
         .kubectl(&["delete", "pod", "server", "--timeout=120s"])
         .expect("nothing holds up the deletion");
-    // It had registered too long ago to say that it leaves, so the key servers hear it from the operator.
+    // The pod registered too long ago to deregister by itself, so the operator removes it from the
+    // key servers.
     Cluster::wait_for("the pods that are gone to leave the group", LIMIT, || {
         let object = space.json(&["getvpngroup", "wan"])?;
         let registered = object["status"]["members"]["registered"].as_u64();
@@ -140,7 +143,7 @@ spec:
 fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_itself() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-waiting").expect("a namespace");
-    // Key servers that no node may run yet.
+    // Keep the key servers unschedulable with a node selector that no node matches yet.
     let label = "getvpn.dev/e2e-waiting";
     let group = group("wan", 1).replace(
         "replicas: 1 }",

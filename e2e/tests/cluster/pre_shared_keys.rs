@@ -1,4 +1,5 @@
-//! A group with pre-shared keys, made and given another key word for word as the page about them says.
+//! Creates a group with pre-shared keys and rotates the key, using the exact commands in
+//! `docs/how-to/pre-shared-keys.md`.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -11,10 +12,12 @@ use crate::NODES;
 
 const LIMIT: Duration = Duration::from_secs(400);
 const PAGE: &str = include_str!("../../../docs/how-to/pre-shared-keys.md");
-/// For commands of the page: this cluster's `kubectl`, and no gateway that gets files.
+/// Shell prelude for the guide's commands. It points `kubectl` at the test cluster and makes `scp`
+/// a no-op, because there is no gateway.
 const SHELL: &str = "kubectl() { \"$KUBECTL\" \"$@\"; }\nscp() { :; }\n";
 
-/// A page's blocks of a language, for the namespace of the test.
+/// Returns the fenced `language` code blocks of a Markdown page, with `my-namespace` replaced by
+/// the test's namespace.
 pub(crate) fn blocks(page: &str, space: &Namespace<'_>, language: &str) -> Vec<String> {
     let opening = format!("```{language}\n");
     page.split(opening.as_str())
@@ -24,7 +27,7 @@ pub(crate) fn blocks(page: &str, space: &Namespace<'_>, language: &str) -> Vec<S
         .collect()
 }
 
-/// Runs commands of the page.
+/// Runs shell commands from the guide, and asserts that they succeed.
 fn run(space: &Namespace<'_>, commands: &str) {
     let place = &space.cluster.place;
     let directory = tempfile::tempdir().expect("a directory");
@@ -42,7 +45,7 @@ fn run(space: &Namespace<'_>, commands: &str) {
     assert!(output.status.success(), "{commands}{complained}");
 }
 
-/// Starts a pod that answers requests.
+/// Starts a member pod that runs a TCP server.
 fn start(space: &Namespace<'_>, name: &str, node: &str) {
     let command = ["probe", "tcp-serve", "8080"];
     space
@@ -50,7 +53,7 @@ fn start(space: &Namespace<'_>, name: &str, node: &str) {
         .expect("applied");
 }
 
-/// Has one pod ask another.
+/// Sends 20 requests from the pod `from` to the address `to`, and asserts that all succeed.
 fn ask(space: &Namespace<'_>, from: &str, to: IpAddr) {
     let to = format!("{to}:8080");
     let text = space
@@ -61,7 +64,8 @@ fn ask(space: &Namespace<'_>, from: &str, to: IpAddr) {
     assert_eq!(answers["failed"], 0, "{from}: {answers}");
 }
 
-/// Replaces the key as the page says, and waits until the key server takes no other.
+/// Rotates the key with the guide's commands, and waits until the key server has loaded the new
+/// key.
 fn replace_key(space: &Namespace<'_>, commands: &str) {
     let version = || -> anyhow::Result<Value> {
         let secret = space.json(&["secret", "branches-ks-ike"])?;
@@ -73,7 +77,8 @@ fn replace_key(space: &Namespace<'_>, commands: &str) {
         Ok((version()? != before).then_some(()))
     })
     .expect("handed on");
-    // The kubelet looks after the files of a pod about once a minute, and at once when the pod changes.
+    // Annotate the pod so that the kubelet refreshes its Secret volumes immediately instead of
+    // after about a minute.
     space
         .kubectl(&["annotate", "pod", "branches-ks-0", "e2e=another-key"])
         .expect("annotated");

@@ -1,4 +1,4 @@
-//! `kubectl getvpn protect` and `unprotect` on running workloads.
+//! Tests `kubectl getvpn protect` and `unprotect` on running workloads.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -58,7 +58,7 @@ fn only_pod(space: &Namespace<'_>) -> (String, IpAddr) {
     .expect("a pod")
 }
 
-/// Waits until requests from the application of one namespace to that of another are answered.
+/// Waits until requests from the application in `from` to the application in `to` succeed.
 fn call(from: &Namespace<'_>, to: &Namespace<'_>) {
     let (pod, service) = (only_pod(from).0, format!("app.{}:80", to.name));
     Cluster::wait_for("answers", LIMIT, || {
@@ -223,7 +223,8 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
         .expect("reconciled");
     };
 
-    // While another GroupMember is in the way, nothing is created and no pod starts.
+    // While a conflicting GroupMember exists, the operator creates nothing and the webhook rejects
+    // new pods.
     let other = json!({
         "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "other" },
         "spec": { "groupRef": { "name": "other" }, "podSelector": { "matchLabels": { "app": "other" } } },
@@ -286,7 +287,7 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
         .expect("deleted");
     wait_for(&policies, "/items", json!([]));
 
-    // A lost label leaves the pods encrypted.
+    // The pods stay encrypted when the namespace label is removed.
     label(&db, "-");
     call(&db, &web);
     let seen = watch.finish().expect("a whole capture");

@@ -1,4 +1,4 @@
-//! The quickstart as users apply it.
+//! Runs the quickstart as a user would.
 
 use e2e::cluster::quickstart::{Quickstart, Report, SHOP};
 use e2e::cluster::{Cluster, SYSTEM, delete_default_group};

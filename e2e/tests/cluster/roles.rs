@@ -1,4 +1,4 @@
-//! What the operator may do, and what tenants may not.
+//! Tests the RBAC permissions of the operator and the isolation between tenants.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Whether a user may; `resource` is written as for kubectl: `pods/exec`, `getvpngroups.getvpn.dev/status`.
+/// Returns whether RBAC allows `user` to perform `verb` on `resource`. `resource` uses kubectl
+/// syntax, such as `pods/exec` or `getvpngroups.getvpn.dev/status`.
 fn may(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &str) -> bool {
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
@@ -80,7 +81,7 @@ fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
 fn the_operators_account_can_change_nothing_that_is_not_getvpns() {
     let cluster = Cluster::running().expect("a cluster");
     let operator = format!("system:serviceaccount:{SYSTEM}:getvpn-operator");
-    // What the API server says; nothing is changed.
+    // Runs kubectl as the operator in a server-side dry run, which changes nothing.
     let ask = |arguments: &[&str], object: &Value| {
         let mut all = vec!["--as", &operator, "--dry-run=server", "-n", "default"];
         all.extend(arguments);
@@ -146,7 +147,7 @@ fn a_tenant_can_neither_join_nor_read_the_group_of_another() {
         ("create", "groupmembers.getvpn.dev"),
         ("create", "pods/portforward"),
     ] {
-        // The API server learns of a new binding in the background.
+        // The API server picks up a new RoleBinding asynchronously, so poll.
         Cluster::wait_for(&format!("red to {verb} {resource}"), LIMIT, || {
             Ok(may(&cluster, "red", &red.name, verb, resource).then_some(()))
         })
@@ -156,7 +157,8 @@ fn a_tenant_can_neither_join_nor_read_the_group_of_another() {
             "{verb} {resource}"
         );
     }
-    // References stay within the namespace: a GroupMember of red cannot name the group of blue.
+    // A `groupRef` without a namespace is resolved locally, so this GroupMember in `red` does not
+    // find the group in `blue`.
     red.apply(
         "apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
@@ -179,6 +181,7 @@ spec: { groupRef: { name: wan }, podSelector: {} }
         Ok(said.then_some(()))
     })
     .expect("it is told why");
-    // Nobody but administrators of the operator's namespace can issue members.
+    // Only administrators of the operator's namespace can read the CA keys that issue member
+    // certificates.
     assert!(!may(&cluster, "red", SYSTEM, "get", "secrets"));
 }

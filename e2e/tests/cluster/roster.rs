@@ -1,4 +1,5 @@
-//! The rule `between: Members`, with sidecars and members on nodes in one group.
+//! Tests the rule `between: Members` in a group that mixes sidecars and members run by the node
+//! agent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use crate::node_members::nodes_labelled;
 const LIMIT: Duration = Duration::from_secs(400);
 const FRONT: &str = "e2e-roster-front";
 const BACK: &str = "e2e-roster-back";
-/// Only members use this port, so the capture can check it before their addresses are known.
+/// A port that only members use, so that the capture can check their traffic before their addresses
+/// are known.
 const MEMBERS_PORT: u16 = 7391;
 const HOST_PORT: u16 = 7392;
 
-/// Returns a pod that answers by HTTP at port 8080 and echoes UDP.
+/// Returns the manifest of a pod that serves HTTP on port 8080 and echoes UDP.
 fn server(name: &str, group: &str, node: &str) -> String {
     let script = format!("probe udp-serve {MEMBERS_PORT} & exec probe tcp-serve 8080");
     let ports = format!("ports: [{{ containerPort: 8080, hostPort: {HOST_PORT} }}]");
@@ -44,7 +46,7 @@ fn probe(space: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> 
     )?)?)
 }
 
-/// Sends 60 requests, and returns the names of the pods that answered.
+/// Sends 60 requests, and returns the names of the pods that responded.
 fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> {
     let result = probe(space, pod, &["tcp-get", to, "60"])?;
     ensure!(result["failed"] == 0, "{pod} to {to}: {result}");
@@ -52,7 +54,8 @@ fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> 
     Ok(hosts.map(|(name, _)| name.clone()).collect())
 }
 
-/// Waits until exactly `expected` answer. Services, name servers and kube-proxy follow pods with a delay.
+/// Waits until exactly the `expected` pods respond. Services, DNS and kube-proxy lag behind pod
+/// changes.
 fn wait_for_answers(space: &Namespace<'_>, pod: &str, to: &str, expected: &[&str]) {
     Cluster::wait_for(&format!("answers from {to}"), LIMIT, || {
         let first = probe(space, pod, &["tcp-get", to, "1"])?;
@@ -126,7 +129,7 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
         let node = back.json(&["pod", pod]).expect("a pod")["status"]["hostIP"].clone();
         format!("{}:{node_port}", node.as_str().expect("an address"))
     });
-    // A member gets the same answers as a pod without getvpn on the same node.
+    // A member reaches the same endpoints as a pod without getvpn on the same node.
     for pod in ["client", "reference"] {
         wait_for_answers(
             &front,
@@ -143,13 +146,14 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
         })
         .expect("affinity");
     }
-    // The test cluster's network plugin has no host ports, so there is nothing to compare with.
+    // The test cluster's CNI plugin does not support host ports, so the reference pod cannot be
+    // compared here.
     let (node, _) = node_ports[1].split_once(':').expect("a port");
     wait_for_answers(&front, "client", &format!("{node}:{HOST_PORT}"), &["far"]);
     wait_for_answers(&back, "outsider", &format!("{client}:8080"), &["client"]);
     wait_for_answers(&back, "far", &format!("{outsider}:8080"), &["outsider"]);
 
-    // New pods send from their first instruction, and their datagrams are answered.
+    // New pods that send immediately after starting get responses to their datagrams.
     let stream =
         |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 3; exec sleep 86400");
     let new = [
@@ -172,11 +176,12 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
             Ok(serde_json::from_str(&space.kubectl(&["logs", name, "-c", "main"])?).ok())
         })
         .expect("a result");
-        // On a busy machine the last answers may come too late to be counted.
+        // On a busy machine, the last responses may arrive too late to be counted.
         assert!(result["received"].as_u64() > Some(0), "{name}: {result}");
     }
 
-    // These datagrams fit the pod's interface and are too large for the TUN device. The first one reveals the path's MTU.
+    // These datagrams fit the MTU of the pod's interface but exceed the MTU of the TUN device. The
+    // first datagram triggers path MTU discovery.
     Cluster::wait_for("large datagrams", LIMIT, || {
         let result = probe(
             &front,

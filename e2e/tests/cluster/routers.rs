@@ -1,4 +1,5 @@
-//! GDOI in a cluster, as the pages for users say: routers at its key servers, and pods at key servers that are not their operator's.
+//! Tests GDOI in a cluster, following the how-to guides. Routers register with the cluster's key
+//! servers, and pods register with external key servers.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ fn start_pod(space: &Namespace<'_>, name: &str, group: &str, node: &str) {
     space.apply(&pod).expect("applied");
 }
 
-/// The group of the page with a Service for each key server; the addresses of these within the cluster.
+/// Creates the guide's group and a Service for each key server. Returns the cluster IPs of the
+/// Services.
 fn serve(space: &Namespace<'_>) -> [String; 3] {
     let blocks = blocks(ROUTERS, space, "yaml");
     let [group, service] = blocks.as_slice() else {
@@ -57,7 +59,8 @@ fn serve(space: &Namespace<'_>) -> [String; 3] {
     })
 }
 
-/// Has the kubelets hand on the Secret at once, and waits until all key servers have read it.
+/// Makes the kubelets refresh the mounted Secret immediately, and waits until all key servers have
+/// loaded it.
 fn wait_for_keys(space: &Namespace<'_>) {
     let mut round = 0;
     Cluster::wait_for("the key servers to have the keys", LIMIT, || {
@@ -80,10 +83,12 @@ fn wait_for_keys(space: &Namespace<'_>) {
     .expect("loaded");
 }
 
-/// Starts the GDOI peer outside of the nodes. It reaches the first key server at a load balancer's address.
+/// Starts the GDOI peer outside of the nodes. It reaches the first key server at a load balancer's
+/// address.
 fn start_router(space: &Namespace<'_>) -> Peer {
     let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
-    // What a load balancer would give it. Another in each run: the node remembers where the last one led.
+    // Simulate a load balancer address. It differs in each run, because the node's conntrack may
+    // still map the previous address to an old pod.
     let own = pod["status"]["podIP"].as_str().expect("an address");
     let balanced = &format!("198.18.{}", own.splitn(3, '.').last().expect("IPv4"));
     let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": balanced }] } } });
@@ -104,7 +109,7 @@ fn start_router(space: &Namespace<'_>) -> Peer {
         &space.cluster.place,
         pod["spec"]["nodeName"].as_str().expect("its node"),
     );
-    // The node would remember a first packet as one that it does not translate.
+    // Wait for the kube-proxy rule. An earlier packet would create a conntrack entry without DNAT.
     Cluster::wait_for("the node to know the address", LIMIT, || {
         let rules = processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
         Ok(rules.contains(balanced).then_some(()))
@@ -122,7 +127,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
     let addresses = serve(&home).join(", ");
     start_pod(&home, "native", "wan", NODES[0]);
 
-    // To the other namespace these key servers are somebody else's.
+    // The second namespace uses the same key servers as external key servers.
     let by_gdoi = blocks(THEIR_KEY_SERVERS, &away, "yaml")[1]
         .replace("1234", "200")
         .replace("192.0.2.10, 192.0.2.11", &addresses);
@@ -188,7 +193,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
             .wait_for(&format!("acknowledged rekey {rekey}"))
             .expect("the rekey");
     }
-    // Longer than members take to change to the new key.
+    // Keep sending for longer than members need to switch to the new key.
     let before = flows[0].sent();
     let carried = || Ok((flows[0].sent() > before + 1500).then_some(()));
     Cluster::wait_for("traffic", LIMIT, carried).expect("sent");

@@ -1,4 +1,5 @@
-//! `spec.migration`, `exposure` and `outsiders: Deny` for an application that keeps 200 connections open.
+//! Tests `spec.migration`, `exposure` and `outsiders: Deny` with an application that keeps 200
+//! connections open.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -13,9 +14,9 @@ use crate::command_line::Plugin;
 use crate::load::{self, Load, PORT};
 
 const LIMIT: Duration = Duration::from_secs(200);
-/// The pods of each namespace call those of the next one.
+/// Namespaces of the application tiers. The pods of each tier call the pods of the next tier.
 const TIERS: [&str; 3] = ["e2e-running-web", "e2e-running-api", "e2e-running-db"];
-/// The namespace of the group and of the outsiders.
+/// The namespace that contains the group and the outsider pods.
 const HOME: &str = "e2e-running";
 
 /// A namespace with three pods and a Service.
@@ -83,7 +84,8 @@ impl<'a> Tier<'a> {
     }
 }
 
-/// Drops some forwarded packets on all nodes, until it is dropped itself.
+/// A guard for an nftables rule that drops matching forwarded packets on all nodes. Dropping the
+/// guard removes the rule.
 struct NodeFilter<'a>(&'a Cluster, &'static str);
 
 impl<'a> NodeFilter<'a> {
@@ -136,7 +138,8 @@ impl Application<'_> {
             .collect()
     }
 
-    /// Half of the open connections go through Services, and half are idle. An outsider calls the first tier.
+    /// Starts the clients. Half of the persistent connections go through Services, and half are
+    /// idle. An outsider calls the first tier.
     fn load(&self) -> Load {
         let mut load = Load::default();
         for number in 0..200 {
@@ -159,7 +162,7 @@ impl Application<'_> {
         load
     }
 
-    /// Returns what passes between the members while every connection is used.
+    /// Captures the traffic between the members while every client sends a request.
     fn capture(&self, load: &Load, phase: &str) -> Seen {
         let watch = ClusterWatch::start(self.cluster, &*NODES).expect("captures");
         watch.protect(self.addresses());
@@ -167,7 +170,7 @@ impl Application<'_> {
         watch.finish().expect("a whole capture")
     }
 
-    /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and the error output.
+    /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and stderr.
     fn run(&self, command: &str, more: &[&str]) -> (i32, String) {
         let (started, arguments) = (
             Instant::now(),
@@ -190,7 +193,8 @@ impl Application<'_> {
         )
     }
 
-    /// Waits until `kubectl getvpn migration` shows a tier at this step and state, with `reason` in its reason.
+    /// Waits until `kubectl getvpn migration` reports `step` and `state` for a tier, with a reason
+    /// that contains `reason`.
     fn wait_for(&self, tier: usize, step: &str, state: &str, reason: &str) {
         let started = Instant::now();
         Cluster::wait_for(&format!("{step}, {state}, {reason}"), LIMIT, || {
@@ -215,7 +219,10 @@ impl Application<'_> {
         .expect("reached");
     }
 
-    /// Three outsiders call the last tier. Two get the printed exceptions, and the third holds the step until it stops.
+    /// Enables `outsiders: Deny` on the last tier while three outsiders call it.
+    ///
+    /// Two outsiders get the exceptions that `exposure` suggests. The third blocks the `Strict`
+    /// step until it stops sending.
     fn deny_outsiders(&self) {
         let (db, started) = (&self.tiers[2], Instant::now());
         let (mut allowed, mut third) = (Load::default(), Load::default());
@@ -264,7 +271,10 @@ impl Application<'_> {
         allowed.check("outsiders with an exception");
     }
 
-    /// The encrypted packets of a pod in the second wave are dropped, first before its step and then during the hold.
+    /// Migrates in two waves while dropping the ESP packets of a pod in the second wave.
+    ///
+    /// Drops before the step must delay the migration. Drops during the hold period must roll it
+    /// back.
     fn migrate_in_waves(&self, load: &Load) {
         let configure = |migration: Value| {
             self.home
@@ -324,7 +334,7 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
         home,
         tiers,
     };
-    // kube-proxy has this rule in iptables mode.
+    // Drop packets with an invalid conntrack state, as kube-proxy does in iptables mode.
     let _strict = NodeFilter::new(
         &cluster,
         "e2e_no_invalid",

@@ -1,4 +1,4 @@
-//! Keys are where they belong and nowhere else.
+//! Checks that private keys appear only in the documented Secrets.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,8 @@ use crate::NODES;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Long strings that are secret: private keys in PEM without their frame, and what seals volumes.
+/// Collects strings that must not leak from a list of Secrets: PEM private keys without their
+/// header lines, and volume sealing keys.
 fn secrets(list: &[Value]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for secret in list {
@@ -54,7 +55,8 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
         .expect("applied");
     space.pod_ready("left", LIMIT).expect("ready");
 
-    // Readers get their certificate once the key servers say that they know readers.
+    // The operator issues the reader certificate only after the key servers report that they
+    // support the reader role.
     let secrets_of = || cluster.items(&["-n", &space.name, "secrets"]);
     let here = Cluster::wait_for("the certificate of readers", LIMIT, || {
         let here = secrets_of()?;

@@ -1,4 +1,4 @@
-//! Services whose endpoints are members.
+//! Tests of Services whose endpoints are members.
 
 use std::time::Duration;
 
@@ -9,8 +9,11 @@ use crate::NODES;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Servers that answer by HTTP, probed by `probe`, behind a cluster address and a headless name. Within the usual second a busy
-/// machine may not even start a program: the kubelet would start the containers again.
+/// Returns the manifests of HTTP servers with kubelet probes, a ClusterIP Service and a headless
+/// Service.
+///
+/// The probes have long timeouts. A busy machine may not start a process within the default second,
+/// and the kubelet would then restart the containers.
 fn servers(replicas: u8) -> String {
     format!(
         "apiVersion: apps/v1
@@ -93,7 +96,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
         pods
     };
     protect_servers();
-    // The client's rules and the name server follow the endpoints within moments.
+    // The client's Service translation rules and DNS lag slightly behind the endpoints, so poll.
     for name in ["server:80", "direct:8080"] {
         Cluster::wait_for(&format!("{name} to answer"), LIMIT, || {
             let answer = ask(name, "1");
@@ -126,7 +129,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
             protect_servers();
         }
         let pods = protect_servers();
-        // Those that had to go are listed until they are gone.
+        // Skip pods that are still terminating after the scale-down.
         let mut staying = pods
             .iter()
             .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
@@ -147,7 +150,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
     cluster
         .rolled_out(&space.name, "deployment/server", LIMIT)
         .expect("whole again");
-    // The client's rules follow within moments here too.
+    // Poll again until the client's Service translation rules match the new endpoints.
     Cluster::wait_for("every request to be answered again", LIMIT, || {
         let after = ask("server:80", "200");
         anyhow::ensure!(after["failed"] == 0, "{after}");
@@ -170,12 +173,13 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
     assert_eq!(seen.clear, 0, "{seen:?}");
 }
 
-/// A pod that takes no part in any group.
+/// Returns the manifest of a pod that belongs to no group.
 fn stranger() -> String {
     member_pod("stranger", "nobody", NODES[0], &["sleep", "86400"], "")
 }
 
-/// A real database, probed by gRPC, behind a headless name. The name is gone while a probe says that it is not ready.
+/// Returns the manifests of an etcd pod with a gRPC readiness probe and a headless Service. The DNS
+/// name resolves only while the pod is ready.
 fn database() -> String {
     let command = [
         "etcd",
@@ -201,7 +205,7 @@ spec:
 "
 }
 
-/// Writes a hundred entries and counts them.
+/// A shell script that writes 100 etcd keys and counts them.
 const WRITE_AND_COUNT: &str = "for i in $(seq 100); do etcdctl put entry$i $i >/dev/null || exit 1; done; etcdctl get --prefix entry --keys-only | grep -c entry";
 
 #[test]

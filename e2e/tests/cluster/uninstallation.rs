@@ -1,4 +1,5 @@
-//! Installing, upgrading and removing getvpn by Helm and by Kustomize. Last of all, because the others need it installed.
+//! Tests installing, upgrading and uninstalling getvpn with Helm and Kustomize. These tests run
+//! last, because the other tests need getvpn installed.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -18,7 +19,7 @@ use crate::node_members::{add_on_nodes, ping, placed, registered};
 
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Kinds of objects outside of namespaces that an installation makes.
+/// Cluster-scoped resource kinds that an installation creates.
 const CLUSTER_KINDS: &str = "customresourcedefinitions,mutatingwebhookconfigurations,validatingwebhookconfigurations,\
 validatingadmissionpolicies,validatingadmissionpolicybindings,clusterroles,clusterrolebindings";
 
@@ -63,7 +64,7 @@ fn install(cluster: &Cluster) {
     helm(cluster, &arguments).expect("installed");
 }
 
-/// Objects of getvpn outside of namespaces, and the namespace of the operator.
+/// Lists getvpn's cluster-scoped objects, including the operator's namespace.
 fn traces(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     for kinds in [CLUSTER_KINDS, "namespaces"] {
@@ -72,7 +73,8 @@ fn traces(cluster: &Cluster) -> Vec<String> {
         found.extend(
             names
                 .lines()
-                // The test cluster's own rights begin with its name.
+                // Skip the RBAC objects of the test cluster itself, which are prefixed with its
+                // name.
                 .filter(|name| name.contains("getvpn") && !name.contains("/getvpn-cluster:"))
                 .map(str::to_owned),
         );
@@ -80,7 +82,7 @@ fn traces(cluster: &Cluster) -> Vec<String> {
     found
 }
 
-/// What there is of getvpn on the nodes: files and labels.
+/// Lists getvpn's files and labels on the nodes.
 fn on_nodes(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     for node in *NODES {
@@ -116,7 +118,8 @@ fn remove_namespace(cluster: &Cluster) {
         .expect("the operator's namespace goes");
 }
 
-/// A namespace with injection whose pods nobody protects any more is not blocked.
+/// Asserts that pods still start in a namespace with the injection label after getvpn is
+/// uninstalled.
 fn pods_start(space: &Namespace<'_>) {
     let pod = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: free}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {TOOLS}, command: [sleep, \"600\"]}}]}}}}"
@@ -182,7 +185,7 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
     println!("two upgrades of the release: {report:?}, {seen:?}");
     assert_eq!((report.lost(), seen.clear), (0, 0), "{report:?} {seen:?}");
 
-    // What is there is what the chart says, so a tool that compares sees nothing to do.
+    // The live objects match the chart, so GitOps tools see no drift.
     let manifest = helm(&cluster, &["get", "manifest", "getvpn"]).expect("the manifest");
     let difference = cluster
         .kubectl_with(&["diff", "-f", "-"], &manifest)
@@ -190,7 +193,8 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
     assert_eq!(difference, "");
 
     assert_ne!(on_nodes(&cluster), Vec::<String>::new());
-    // The documented order: what users made, the release, the definitions, the namespace.
+    // Uninstall in the documented order: user resources, the Helm release, the CRDs, then the
+    // namespace.
     space
         .kubectl(&["delete", "pods", "--all", "--wait"])
         .expect("pods go");
@@ -213,7 +217,8 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
     pods_older_than_the_installation_join(&cluster, &space);
 }
 
-/// Installs getvpn again. No plugin of ours has seen these pods start.
+/// Starts pods, reinstalls getvpn, and asserts that the pods join even though getvpn's CNI plugin
+/// never ran for them.
 fn pods_older_than_the_installation_join(cluster: &Cluster, space: &Namespace<'_>) {
     for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
         let pod = member_pod(pod, "late", node, &["sleep", "86400"], "");
@@ -234,7 +239,7 @@ fn pods_older_than_the_installation_join(cluster: &Cluster, space: &Namespace<'_
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 
-/// The same without Helm, for a cluster that has never seen getvpn.
+/// Installs getvpn with Kustomize on a clean cluster, checks it, and uninstalls it again.
 fn kustomize(cluster: &Cluster, space: &Namespace<'_>) {
     let base = charts("kustomize/base");
     let apply = ["apply", "--server-side", "-k", &base];

@@ -1,5 +1,5 @@
-//! The upgrade from a release and the rollback, under traffic, with the commands of the manual.
-//! `cargo xtask test-upgrade` installs the release first.
+//! Tests an upgrade from a release and the rollback under traffic, using the commands of the
+//! upgrade guide. `cargo xtask test-upgrade` installs the release first.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -19,7 +19,8 @@ use crate::pre_shared_keys::blocks;
 const LIMIT: Duration = Duration::from_secs(400);
 const PAGE: &str = include_str!("../../../docs/how-to/upgrade.md");
 
-/// A shell of the user who upgrades: in the directory with the files of the new version, with its plugin.
+/// The shell of a user who upgrades. It runs in the directory with the new release's files and has
+/// the new plugin on its PATH.
 struct Shell<'a> {
     space: &'a Namespace<'a>,
     files: PathBuf,
@@ -65,7 +66,8 @@ impl<'a> Shell<'a> {
         Ok(output)
     }
 
-    /// Runs a block of the page. The page names the files by the version of the release.
+    /// Runs a code block from the guide, after replacing the version in its file names with the
+    /// version under test.
     fn follow(&self, block: &str) {
         let commands = block.replace(env!("CARGO_PKG_VERSION"), &self.version);
         self.run(&commands).expect("the commands of the page");
@@ -85,7 +87,7 @@ fn architecture() -> &'static str {
     }
 }
 
-/// Waits until every key server runs this image and the group is served.
+/// Waits until every key server runs `image` and the group is ready.
 fn served_by(space: &Namespace<'_>, image: &str) {
     Cluster::wait_for(&format!("key servers from {image}"), LIMIT, || {
         let pods = space.cluster.items(&[
@@ -108,7 +110,7 @@ fn served_by(space: &Namespace<'_>, image: &str) {
     space.group_ready("wan", LIMIT).expect("served");
 }
 
-/// Two members, and what goes on between them.
+/// Two member pods and the port for test traffic between them.
 struct Pair<'a> {
     space: &'a Namespace<'a>,
     names: [&'a str; 2],
@@ -116,7 +118,8 @@ struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    /// Sends while `meanwhile` is done, and a thousand packets at least. What arrived, and how many were seen unencrypted.
+    /// Sends traffic while `action` runs, and at least 1,000 packets. Returns the traffic report
+    /// and the number of plaintext packets captured.
     fn send(&self, meanwhile: impl FnOnce()) -> Result<(Report, u64)> {
         let Self { space, names, port } = self;
         let addresses = names.map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));

@@ -1,4 +1,5 @@
-//! That the operator has no right without need. After all other tests: the API server wrote down what they made it do.
+//! Checks that the operator has no unused RBAC permission. This runs after all other tests and
+//! reads the operator's requests from the API server's audit log.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,10 +13,11 @@ use operator_core::rbac::{RULES, Rule, Scope};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
-/// Rights that the API server looks up while it judges a request that another right allows. That it does is shown below.
+/// Resources whose permissions the API server checks during admission of other requests, so they
+/// never appear in the audit log. Separate tests in this module show that they are needed.
 const LOOKED_UP: [&str; 2] = ["signers", "getvpngroups/finalizers"];
 
-/// What the operator asked for.
+/// An API request by the operator, as recorded in the audit log.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Request {
     verb: String,
@@ -26,10 +28,12 @@ struct Request {
 }
 
 impl Request {
-    /// From an event of the API server's audit log; none for what it had no right to.
+    /// Converts an audit event to the one or two requests that had to be authorized. Returns `None`
+    /// if authorization was denied or the event concerns no resource.
     fn of(event: &Value) -> Option<[Option<Self>; 2]> {
         let object = event.get("objectRef")?;
-        // What an admission rule refused took the right all the same.
+        // Only the authorization decision counts. A request that admission rejected still used the
+        // permission.
         if event["annotations"]["authorization.k8s.io/decision"] != "allow" {
             return None;
         }
@@ -46,12 +50,13 @@ impl Request {
             name: text(&object["name"]),
         };
         let verb = text(&event["verb"]);
-        // To apply what is not there yet takes the right to create it as well.
+        // A server-side apply that creates the object also needs the `create` permission.
         let created = verb == "patch" && event["responseStatus"]["code"] == 201;
         Some([Some(with(&verb)), created.then(|| with("create"))])
     }
 
-    /// Whether it took this right.
+    /// Returns whether this request used the permission that `rule` grants for `verb` on
+    /// `resource`.
     fn took(&self, rule: &Rule, resource: &str, verb: &str) -> bool {
         self.verb == verb
             && self.group == rule.group
@@ -61,7 +66,7 @@ impl Request {
     }
 }
 
-/// Everything the operator asked for since the cluster started.
+/// Reads all requests that the operator has made since the cluster started from the audit log.
 fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
     let operator = format!("\"system:serviceaccount:{SYSTEM}:getvpn-operator\"");
     let logs = cluster.place.machine("control").join("log");
@@ -73,7 +78,7 @@ fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
         }
         for line in BufReader::new(File::open(file.path())?).lines() {
             let line = line?;
-            // The last line may be half written.
+            // Ignore parse errors, because the last line may be incomplete.
             if line.contains(&operator)
                 && let Ok(event) = serde_json::from_str(&line)
             {
@@ -113,7 +118,7 @@ fn the_operator_used_every_right_that_it_has() {
     );
 }
 
-/// Lets `user` do this everywhere.
+/// Grants `rules` to `user` in all namespaces.
 fn bind(cluster: &Cluster, user: &str, rules: &Value) {
     let role = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
@@ -141,8 +146,10 @@ fn unbind(cluster: &Cluster, user: &str) {
         .expect("deleted");
 }
 
-/// Sees that the API server refuses `input` to `user` with these words. Rights that were just given are not known at once:
-/// until then it refuses with others.
+/// Asserts that the API server rejects a kubectl command by `user` with an error containing
+/// `expected`.
+///
+/// Retries on other errors, because newly granted permissions take a moment to apply.
 fn is_refused(cluster: &Cluster, user: &str, arguments: &[&str], input: &Value, words: &str) {
     let mut all = vec!["--as", user];
     all.extend(arguments);
@@ -214,7 +221,7 @@ fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signe
         "kind": "CertificateSigningRequest",
         "metadata": { "name": REQUEST },
         "spec": {
-            // Nobody answers requests for this one.
+            // No controller handles requests for this signer.
             "signerName": "example.com/e2e",
             "request": ByteString(request.expect("a request").into_bytes()),
             "usages": ["digital signature"],

@@ -37,7 +37,7 @@ const ALONE: &[&str] = &[
     "operator --version",
 ];
 
-/// Commands on a lab, in this order. `API` stands for a request to the admin API.
+/// Commands that run against a lab, in this order. `API` stands for a request to the admin API.
 const IN_LAB: &[&str] = &[
     "lab up -f examples/quickstart.yaml",
     "lab up -f examples/quickstart.yaml --members 2",
@@ -71,7 +71,7 @@ const IN_LAB: &[&str] = &[
     "lab status -o wide",
 ];
 
-/// Removes the lab if the test fails.
+/// A guard that removes the lab on drop, in case the test fails.
 struct Cleanup;
 
 impl Drop for Cleanup {
@@ -80,7 +80,8 @@ impl Drop for Cleanup {
     }
 }
 
-/// Returns the exit code and the standard output of a command. Requests go to the key server with the number `server`.
+/// Runs a command line, and returns its exit code and stdout. `API` requests go to the key server
+/// with index `server`.
 fn run(line: &str, server: u8) -> (i32, String) {
     let curl = "lab exec core -- curl -sk --cert LAB/admin/admin.pem --key LAB/admin/admin.key";
     let line = line
@@ -133,8 +134,10 @@ fn exit_codes_and_json_paths_of_every_release_are_kept() {
         .unwrap_or_else(|error| panic!("{error:#}"));
 }
 
-/// Runs a command that changes nothing, until one key server was the primary before and after it. Only the primary answers
-/// every request and reports on its peers, and a busy machine can cause an election.
+/// Retries a read-only command until the same key server is the primary both before and after it.
+///
+/// Only the primary serves every request and reports on its peers, and a busy machine can cause an
+/// election.
 fn run_with_primary(line: &str) -> (i32, String) {
     let names_primary = |output: &str| output.replace(' ', "").contains(r#""role":"Primary""#);
     let is_primary = |server: &u8| names_primary(&run("API status", *server).1);

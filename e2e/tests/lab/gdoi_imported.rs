@@ -1,4 +1,5 @@
-//! The Python implementation of GDOI in the place of a router whose key server's configuration was imported.
+//! Tests a group imported from a Cisco IOS key server configuration. The Python GDOI peer stands in
+//! for the router.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +18,7 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let home = folder.path();
 
-    // The core of the lab is the router.
+    // The router runs in the lab's core network namespace.
     let link = NodeAddresses::key_server(0);
     let (server, own) = (link.ipv4.to_string(), link.gateway_ipv4.to_string());
     let programs = testbed::preflight::check().expect("programs");
@@ -65,7 +66,8 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         .expect("a rekey");
     has_key_of_others();
     assert_eq!(rig.ping_all().expect("pings"), (2, 2));
-    // The old list leaves SSH unencrypted: the question arrives, and the answer that no server listens.
+    // The imported ACL exempts SSH from encryption. A refused connection shows that both the SYN
+    // and the RST got through.
     let ssh = format!(
         "LC_ALL=C timeout 20 bash -c ': </dev/tcp/{}/22' 2>&1; true",
         NodeAddresses::member(2).ipv4

@@ -1,4 +1,4 @@
-//! The Python implementation of GDOI as further members of a group, in place of routers.
+//! Tests groups with GDOI routers as members. The Python GDOI peer stands in for the routers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,26 +19,27 @@ use crate::support::router::Place;
 const LIMIT: Duration = Duration::from_secs(60);
 const PAGE: &str = "docs/how-to/routers.md";
 
-/// The resources that the page for users has.
+/// Returns the example resources from the routers guide.
 fn resources() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE);
     let text = fs::read_to_string(page).expect("the page");
     let (_, block) = text.split_once("```yaml\n").expect("a block");
     let block = block.split_once("```").expect("its end").0;
-    // As short as leaves room for an election.
+    // Use the shortest activation delay that still leaves time for an election.
     block.replace(
         "  traffic:\n",
         "  traffic:\n    activationDelaySeconds: 2\n",
     )
 }
 
-/// The same with rekeys by multicast.
+/// Returns the guide's resources with multicast rekeys enabled.
 fn by_multicast() -> String {
     let rekey = "  rekey: { transport: Multicast, multicast: { address: 239.192.1.1 } }\n";
     resources().replace("  traffic:\n", &format!("{rekey}  traffic:\n"))
 }
 
-/// Makes the group one of routers only, and waits until our members are out of it.
+/// Restricts the group to GDOI routers, applies `change` to its policy, and waits until the G-IKEv2
+/// members are removed.
 fn admit_routers_only(rig: &Rig, change: impl FnOnce(&mut GroupPolicy)) {
     let mut policy = rig.lab.groups[0].policy.clone();
     policy.registration.proposals.clear();
@@ -59,12 +60,12 @@ fn number(spi: &str) -> u32 {
     u32::from_str_radix(spi.trim_start_matches("0x"), 16).expect("an SPI")
 }
 
-/// The SPI that `m-1` sends with.
+/// Returns the SPI that `m-1` currently sends with.
 fn current(rig: &Rig) -> u32 {
     number(&rig.active_spi("m-1").expect("it answers").expect("a key"))
 }
 
-/// Keeps every frame that enters the core.
+/// Starts capturing every frame that enters the lab's core network namespace.
 fn capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
     let core = rig.lab.lab_name().core_namespace();
     let capture = LiveCapture::start(&core, Vec::new(), |frames, frame| {
@@ -74,7 +75,7 @@ fn capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
     capture.expect("a capture")
 }
 
-/// The messages between a router and key servers, without repetitions.
+/// Returns the UDP frames between a router and the key servers, without retransmissions.
 fn dialogue<'a>(frames: &'a [Vec<u8>], place: &Place) -> Vec<&'a [u8]> {
     let (address, mut seen) = (IpAddr::from(place.address), BTreeSet::new());
     let frames = frames.iter().map(Vec::as_slice).filter(|frame| {
@@ -86,7 +87,7 @@ fn dialogue<'a>(frames: &'a [Vec<u8>], place: &Place) -> Vec<&'a [u8]> {
     frames.collect()
 }
 
-/// The packets of ESP by their SPIs.
+/// Groups the ESP packets in `frames` by SPI.
 fn esp(frames: &[Vec<u8>]) -> BTreeMap<u32, Vec<&[u8]>> {
     let mut found = BTreeMap::<u32, Vec<&[u8]>>::new();
     let packets = frames.iter().filter_map(|frame| Packet::parse(frame));
@@ -97,7 +98,7 @@ fn esp(frames: &[Vec<u8>]) -> BTreeMap<u32, Vec<&[u8]>> {
     found
 }
 
-/// Whether the key that `router` has logged opens all these packets (RFC 4106).
+/// Returns whether the key that `router` logged for `spi` decrypts all `packets` (RFC 4106).
 fn opens(router: &Peer, spi: u32, packets: &[&[u8]]) -> bool {
     let Some(material) = router.key(spi) else {
         return false;
@@ -116,7 +117,7 @@ fn opens(router: &Peer, spi: u32, packets: &[&[u8]]) -> bool {
     })
 }
 
-/// Waits until `m-1` sends with another key than `old`; that one.
+/// Waits until `m-1` sends with an SPI other than `old`, and returns the new SPI.
 fn replaced(rig: &Rig, old: u32) -> u32 {
     let other = || Ok(Some(current(rig)).filter(|spi| *spi != old));
     Rig::wait_for("a new key", LIMIT, other).expect("a new key")
@@ -194,7 +195,8 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
     })
     .expect("evicted");
     let new = replaced(&rig, old);
-    // Routers are told to register again. This program has to be started for that.
+    // After the eviction, routers must register again. The Python peer only does so when it is
+    // restarted.
     staying.stop();
     leaving.stop();
     let [again, refused] = [0, 1].map(|at| places[at].start_router(&rig, &servers[2]));
@@ -212,7 +214,7 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
     assert_eq!(rig.registrations().expect("status"), registrations);
     let (after, _) = capture.finish().expect("a capture");
 
-    // One of ours goes, and the router stays without registering again.
+    // Evict a G-IKEv2 member. The router gets the new key without registering again.
     rig.evict("m-2").expect("evicted");
     let last = replaced(&rig, new);
     again.wait_for_key(last).expect("the key");
@@ -309,16 +311,18 @@ fn a_group_of_routers_only_gives_keys_for_cbc_with_hmac() {
 fn a_router_with_oddities_registers_and_verifies_rekeys() {
     const ODDITIES: &str =
         "several basic nat-d port identity-port sender-ids again twice unknown-group leave";
-    // It does not read the refusal of the unknown group, and would take it for the answer to its next request.
+    // Drop the rejection of the unknown group. The probe does not read it and would mistake it for
+    // the response to its next request.
     const REFUSALS: &str = "add table ip t; add chain ip t c { type filter hook input priority 0; }; \
         add rule ip t c udp sport 848 @th,208,8 5 counter drop";
     let resources = by_multicast().replace("groupID: 200", "groupID: 1234");
     let rig = Rig::up_text(&resources, "gdoi-odd", Some(1)).expect("lab");
     let place = Place::instead_of(&rig, "m-1");
-    // It takes whatever comes by multicast for a rekey under its KEK.
+    // Disable rekey retransmissions, because the probe treats every multicast datagram as a rekey
+    // under its own KEK.
     admit_routers_only(&rig, |policy| policy.rekey.retransmit_attempts = 0);
     for server in rig.lab.key_servers() {
-        // It repeats nothing.
+        // The probe does not retransmit, so its pre-shared key must be loaded before it starts.
         let loaded = || {
             Ok(server
                 .log_tail(200)
@@ -342,7 +346,7 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
         replace: true,
         ..RekeyRequest::default()
     };
-    // It does not say when it listens.
+    // The probe does not signal when it starts listening, so rekey until it exits.
     let content = Rig::wait_for("its end", LIMIT, || {
         rig.rekey(&request)?;
         router.exited()

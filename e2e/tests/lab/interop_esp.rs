@@ -1,5 +1,7 @@
-//! ESP of our packet path against tools that share no code with it: scapy opens what we seal, we open what scapy
-//! seals, and tshark, given the key, finds our ICV good.
+//! ESP interoperability tests against independent implementations.
+//!
+//! scapy decrypts getvpn's packets, getvpn decrypts scapy's packets, and tshark verifies getvpn's
+//! ICV.
 
 use crate::support::{filter, ip, tshark};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,7 +21,7 @@ use gm_sidecar::datapath::Provider;
 
 const PYTHON: &str = "/usr/bin/python3";
 const SPI: Spi = Spi(0xc0ff_ee01);
-/// Our Sender-ID of 12 bits, and that of the member scapy plays.
+/// The 12-bit Sender-ID of the getvpn member.
 const OURS: SenderId = SenderId(5);
 const THEIRS: u64 = 6;
 
@@ -65,7 +67,7 @@ fn inner(family: Family, text: &[u8]) -> Vec<u8> {
     ip::datagram((source, 5000), (destination, 5001), text)
 }
 
-/// A member with one SA in which it may send and receive everything.
+/// Builds a data plane with one SA that protects all traffic in both directions.
 fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) -> Installed {
     let now = Instant::now();
     let any = match family {
@@ -119,7 +121,7 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
     .expect("a sound plane")
 }
 
-/// Takes what the packet path sends.
+/// A `Carrier` that records outbound ESP as complete IP packets.
 #[derive(Default)]
 struct Wire(Vec<Vec<u8>>);
 
@@ -141,7 +143,7 @@ impl Carrier for Wire {
     }
 }
 
-/// The IP packets our member puts on the wire for these inner packets.
+/// Encrypts the `inner` packets, and returns the IP packets that a member would send.
 fn sealed(installed: &Installed, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let now = Instant::now();
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
@@ -158,7 +160,8 @@ fn sealed(installed: &Installed, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
     wire.0
 }
 
-/// What scapy, as `e2e/interop/esp.py` drives it, makes of a packet.
+/// Runs a scapy job with `e2e/interop/esp.py`, and returns the hex-decoded `output_field` of its
+/// result.
 fn scapy(job: &serde_json::Value, answer: &str) -> Vec<u8> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/esp.py");
     let output = filter::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
@@ -276,7 +279,7 @@ fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
             &member(algorithm, family, encapsulation),
             &[inner(family, text)],
         );
-        // The same packet with a wrong ICV shows that the verdict is a verdict.
+        // Add a copy with a corrupted ICV to show that tshark really verifies it.
         let mut forged = wire[0].clone();
         *forged.last_mut().expect("an ICV") ^= 1;
         wire.push(forged);

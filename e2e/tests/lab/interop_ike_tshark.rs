@@ -1,6 +1,8 @@
-//! tshark dissects our IKE_SA_INIT and, given the keys, decrypts GSA_AUTH and GSA_REKEY and finds their ICV good.
+//! Checks that tshark dissects IKE_SA_INIT, and that it decrypts GSA_AUTH and GSA_REKEY and
+//! verifies their ICVs when given the keys.
 //!
-//! Keys leave the protocol library in debug builds only, so in release builds these tests do not exist.
+//! The `gikev2` crate exports keys only in debug builds, so these tests are not compiled in release
+//! builds.
 #![cfg(debug_assertions)]
 
 use crate::support::{group, ip, tshark};
@@ -29,7 +31,8 @@ const KEY: &[u8] = b"correct horse battery staple 0001";
 const MEMBER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 20, 0, 2);
 
-/// What the key server hands out: the group of `support/group.rs`.
+/// Returns the policies and keys that the key server grants for the test group in
+/// `support/group.rs`.
 fn grant(signer: &dyn Signer) -> Grant {
     let port = |address| TrafficSelector {
         protocol: 17,
@@ -72,7 +75,7 @@ fn grant(signer: &dyn Signer) -> Grant {
     }
 }
 
-/// A registration from beginning to end.
+/// The packets and IKE SA keys of a complete registration.
 struct Dialogue {
     keys: DissectorKeys,
     packets: Vec<Vec<u8>>,
@@ -174,7 +177,7 @@ fn signer() -> PrivateKey {
     PrivateKey::from_pkcs8(der.as_ref()).expect("a key that signs")
 }
 
-/// A line of tshark's table of IKEv2 keys.
+/// Formats a line of tshark's IKEv2 decryption table.
 fn table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
     let [initiator_spi, responder_spi] = spis.map(hex::encode);
     let [initiator_key, responder_key] = keys.map(hex::encode);
@@ -212,7 +215,7 @@ fn dissect(packets: &[Vec<u8>], table: String, fields: &[&str]) -> Vec<Vec<Strin
     )
 }
 
-/// The values of a field that occurs several times.
+/// Splits the comma-separated values of a repeated tshark field.
 fn values(field: &str) -> Vec<&str> {
     field.split(',').filter(|value| !value.is_empty()).collect()
 }
@@ -252,12 +255,12 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
     for (message, packet) in [request, response].into_iter().zip(&dialogue.packets) {
         let octets = hex::encode(packet);
         assert_eq!(message[0], "34");
-        // Security Association, Key Exchange, Nonce, Notify, Vendor ID.
+        // Payload types: Security Association, Key Exchange, Nonce, Notify and Vendor ID.
         contains_all(&message[1], &["33", "34", "40", "41", "43"]);
         contains_all(&message[2], &["20"]);
         contains_all(&message[3], &["6"]);
         contains_all(&message[4], &["31"]);
-        // Encryption, PRF, key exchange, key wrap (RFC 9838 §4.4.2.1).
+        // Transform types: encryption, PRF, key exchange and key wrap (RFC 9838 §4.4.2.1).
         contains_all(&message[5], &["1", "2", "4", "13"]);
         assert_eq!(message[6], "31");
         for value in [&message[7], &message[8]] {
@@ -267,7 +270,8 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
             );
         }
         assert_eq!(message[7].len(), 64, "an X25519 public key");
-        // NAT detection of both addresses, fragmentation, hashes of signatures.
+        // Notify types: NAT detection for source and destination, fragmentation support, and
+        // signature hash algorithms.
         contains_all(&message[9], &["16388", "16389", "16430", "16431"]);
         assert_eq!(message[10].len(), 32, "our Vendor ID: {}", message[10]);
         assert_eq!(message[11], hex::encode(dialogue.keys.initiator_spi.0));
@@ -282,7 +286,8 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
     );
 }
 
-/// Fields of a protected message that are there only when it was decrypted.
+/// The tshark fields to extract from encrypted messages. Fields of inner payloads are set only if
+/// decryption succeeds.
 const PROTECTED: [&str; 9] = [
     "isakmp.exchangetype",
     "isakmp.typepayload",
@@ -295,14 +300,15 @@ const PROTECTED: [&str; 9] = [
     "_ws.malformed",
 ];
 
-/// The messages of an exchange type.
+/// Returns the dissected messages with the given exchange type.
 fn of_exchange<'a>(seen: &'a [Vec<String>], exchange: &str) -> Vec<&'a Vec<String>> {
     seen.iter()
         .filter(|message| message[0] == exchange)
         .collect()
 }
 
-/// GSA_AUTH went as it should: names, proofs, IDg from the member, policy and keys from the key server.
+/// Asserts that a GSA_AUTH exchange is well formed: ID and AUTH payloads from both sides, IDg from
+/// the member, and GSA and KD from the key server.
 #[track_caller]
 fn is_registration(request: &[String], response: &[String]) {
     contains_all(&request[1], &["35", "39", "50"]);
@@ -317,7 +323,7 @@ fn is_registration(request: &[String], response: &[String]) {
             "{message:?}"
         );
     }
-    // GROUP_SENDER (RFC 9838 §4.7.2).
+    // The request carries a GROUP_SENDER notification (RFC 9838 §4.7.2).
     contains_all(&request[4], &["16429"]);
 }
 

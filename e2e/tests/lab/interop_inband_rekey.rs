@@ -1,7 +1,8 @@
-//! The octets of our GSA_INBAND_REKEY, opened by a script that shares no code with us: it derives the key wrap key of the
-//! IKE SA itself, decrypts, and unwraps what is inside.
+//! Checks GSA_INBAND_REKEY with an independent Python script. The script derives the IKE SA's key
+//! wrap key, decrypts the message and unwraps the keys.
 //!
-//! Keys leave the protocol library in debug builds only, so in release builds this test does not exist.
+//! The `gikev2` crate exports keys only in debug builds, so this test is not compiled in release
+//! builds.
 #![cfg(debug_assertions)]
 
 use crate::support::filter;
@@ -62,7 +63,7 @@ fn rekey_policy() -> SaPolicy {
     })
 }
 
-/// A member and a key server on no link: what one sends the other gets at once.
+/// A member and a key server that are connected in memory, without delay or loss.
 struct Ends {
     now: Instant,
     member: Initiator,
@@ -98,7 +99,8 @@ impl Ends {
         }
     }
 
-    /// Carries datagrams until both are quiet; those of the key server.
+    /// Delivers datagrams until both sides are idle. Returns the datagrams that the key server
+    /// sent.
     fn carry(&mut self) -> Vec<Vec<u8>> {
         let (now, mut said) = (self.now, Vec::new());
         loop {
@@ -195,15 +197,16 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
     assert_eq!(
         found,
         serde_json::json!({
-            // GSA_INBAND_REKEY, asked by the responder of the IKE SA as its first request.
+            // GSA_INBAND_REKEY is the first request that the responder of the IKE SA sends.
             "exchange": 42,
             "flags": 0,
             "message_id": 0,
-            // GSA and KD: neither AUTH nor anything else.
+            // The only payloads are GSA and KD. In particular, there is no AUTH.
             "payloads": [51, 52],
-            // GSA_KEY_LIFETIME alone, and GWP_ATD and GWP_DTD.
+            // The SA policies have only GSA_KEY_LIFETIME. The group-wide policy has GWP_ATD and
+            // GWP_DTD.
             "attributes": { "6": [1], "3": [1], "0": [1, 2] },
-            // No Member Key Bag.
+            // The KD payload has no Member Key Bag.
             "bags": [6, 3],
             "keys": {
                 hex::encode(REKEY_SPI.0): hex::encode(&rekey),

@@ -1,6 +1,7 @@
-//! OpenSSL verifies the signature of our GSA_REKEY and opens the signing key our key server exports.
+//! Checks that OpenSSL verifies GSA_REKEY signatures and decrypts the signing key that the key
+//! server exports.
 //!
-//! What is signed is rebuilt here from the octets on the wire, with nothing of our own protocol library.
+//! The signed data is rebuilt from the wire bytes without using the `gikev2` crate.
 
 use crate::support::{filter, group};
 use std::fs;
@@ -11,19 +12,19 @@ use crds::policy::SignatureAlgorithm;
 use gikev2::crypto::signature::PrivateKey;
 use keyserver::signing_key::{self, SigningKeyMaterial};
 
-/// Larger than any message: no fragments.
+/// A fragment size larger than any message, which disables fragmentation.
 const WHOLE: usize = 65_000;
 
-/// A signature, taken out of a GSA_REKEY message.
+/// The signature of a GSA_REKEY message and the data that it covers.
 struct Signed {
     /// DER AlgorithmIdentifier in the AUTH payload.
     algorithm: Vec<u8>,
     signature: Vec<u8>,
-    /// `A | P` of RFC 9838 §2.4.1.1, the signature zeroed.
+    /// The signed data: `A | P` from RFC 9838 §2.4.1.1, with the signature field zeroed.
     octets: Vec<u8>,
 }
 
-/// Decrypts a GSA_REKEY message and finds what its signature covers.
+/// Decrypts a GSA_REKEY message, and extracts its signature and the signed data.
 fn take_apart(message: &[u8]) -> Signed {
     const HEADER: usize = 28 + 4;
     const AUTHENTICATION: u8 = 39;
@@ -88,7 +89,8 @@ fn take_apart(message: &[u8]) -> Signed {
     }
 }
 
-/// Whether OpenSSL finds `signature` good for `octets` under a SubjectPublicKeyInfo.
+/// Returns whether OpenSSL accepts `signature` over `bytes`. `public_key` is a DER
+/// SubjectPublicKeyInfo.
 fn openssl_verifies(
     algorithm: SignatureAlgorithm,
     public_key: &[u8],
@@ -124,7 +126,7 @@ fn openssl_verifies(
         .expect("openssl starts");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned()
         + &String::from_utf8_lossy(&output.stderr);
-    // Any other complaint would be about how it was called.
+    // Any other output means that OpenSSL was invoked incorrectly.
     let verdict = printed.contains("Signature Verified Successfully");
     assert!(
         verdict || printed.contains("Signature Verification Failure"),

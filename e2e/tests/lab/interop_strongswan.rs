@@ -1,5 +1,7 @@
-//! Both our ends against a stock strongSwan: IKE_SA_INIT and childless IKE_AUTH (RFC 6023), each way, by pre-shared
-//! key and by certificate. G-IKEv2's own exchanges begin where these end.
+//! Tests the initiator and the responder against stock strongSwan.
+//!
+//! Covers IKE_SA_INIT and childless IKE_AUTH (RFC 6023) in both directions, with pre-shared keys
+//! and certificates. The exchanges specific to G-IKEv2 are not covered.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::ControlFlow;
@@ -18,13 +20,14 @@ use gikev2::responder::{self, Responder};
 use gikev2::wire::{IdType, Identification};
 use runtime::entropy;
 
-/// Who our key server, our member, and charon in either part are.
+/// The IKE identity of the getvpn key server.
 const SERVER: &str = "ks-0.keyserver.getvpn";
 const MEMBER: &str = "m-1.member.getvpn";
 const CHARON: &str = "charon.strongswan.getvpn";
 const KEY: &str = "correct horse battery staple 0001";
 
-/// A connection of charon with us. `ours` is our identity; `local` and `remote` are what charon's ends prove with.
+/// Returns the swanctl configuration of a connection to getvpn, whose identity is `our_id`. `local`
+/// and `remote` are the authentication settings for charon and its peer.
 fn connection(ours: &str, local: &str, remote: &str) -> String {
     format!(
         "connections {{
@@ -75,7 +78,7 @@ fn charon_by_certificate(cable: &Cable, ours: &str, authority: &Authority, kind:
     Charon::start(cable.theirs(), &configuration, &files).expect("charon starts")
 }
 
-/// Charon's name of the signature a certificate of that kind is used with.
+/// Returns charon's name for the signature scheme that is used with this key type.
 fn signature(kind: Kind) -> &'static str {
     match kind {
         Kind::Rsa => "RSA_EMSA_PSS_SHA2_256_SALT_32",
@@ -83,7 +86,8 @@ fn signature(kind: Kind) -> &'static str {
     }
 }
 
-/// Both ends signed as they should, in charon's eyes.
+/// Asserts that charon logs successful authentication of both sides with the expected signature
+/// scheme.
 fn both_signed(charon: &Charon, ours: &str, kind: Kind) {
     for who in [format!("'{ours}'"), format!("'{CHARON}' (myself)")] {
         let line = format!(
@@ -111,7 +115,8 @@ pub(crate) fn wait_for_log(charon: &Charon, text: &str) {
     }
 }
 
-/// Charon calls our key server. Answers what `swanctl --initiate` and our end say.
+/// Makes charon initiate an IKE SA with the getvpn responder. Returns the results of
+/// `swanctl --initiate` and of the responder.
 fn charon_calls(
     cable: &Cable,
     charon: &Charon,
@@ -196,7 +201,7 @@ fn charon_authenticates_to_our_key_server_by_certificate() {
     }
 }
 
-/// Our member calls charon.
+/// Initiates an IKE SA with charon as a member, and returns charon's authenticated identity.
 fn we_call(cable: &Cable, credentials: Credentials) -> Result<Identification, InitiatorError> {
     let sockets = sockets(cable);
     let config = initiator::Config::new(

@@ -1,5 +1,7 @@
-//! Phase 1 of GDOI against a stock strongSwan, each way: main mode with a pre-shared key and with certificates, NAT traversal,
-//! dead-peer detection, deletion. It does not speak GDOI, so it refuses the registration that follows.
+//! Tests GDOI phase 1 (IKEv1) against stock strongSwan, in both directions.
+//!
+//! Covers main mode with pre-shared keys and certificates, NAT traversal, dead peer detection and
+//! SA deletion. strongSwan does not implement GDOI, so it rejects the registration that follows.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
@@ -19,10 +21,10 @@ use crate::support::endpoint::{run_until, unix_time};
 use crate::support::namespaces::{Cable, INSIDE, OURS, THEIRS};
 use crate::support::pki::{Authority, Kind};
 
-/// What charon says of GDOI's payloads (RFC 2408 §3.14.1).
+/// The notification with which charon rejects GDOI payloads (RFC 2408 §3.14.1).
 const INVALID_PAYLOAD_TYPE: NotifyType = NotifyType(1);
 const KEY: &str = "correct horse battery staple 0001";
-/// The names in certificates.
+/// The DNS name in getvpn's certificate.
 const OUR_NAME: &str = "ours.getvpn";
 const CHARON: &str = "charon.strongswan.getvpn";
 
@@ -38,13 +40,13 @@ fn key() -> Secret {
     Secret::from_slice(KEY.as_bytes())
 }
 
-/// Charon at the other end of a cable.
+/// A strongSwan charon daemon at the remote end of a veth link.
 struct Peer {
     charon: Charon,
     cable: Cable,
-    /// Ours, when both ends have one.
+    /// getvpn's certificate credentials, if both sides authenticate with certificates.
     certificate: Option<Credentials>,
-    /// The end that is behind a NAT.
+    /// The public address of the side that is behind a NAT, if any.
     translated: Option<IpAddr>,
 }
 
@@ -104,7 +106,8 @@ secrets {{
         }
     }
 
-    /// Both ends proved themselves in charon's eyes, it found the NAT where it is, and ours said later that it was there.
+    /// Asserts that charon's log shows an established SA, correct NAT detection and a DPD
+    /// acknowledgement from getvpn.
     fn assert_was_content(&self) {
         let ours = match (&self.certificate, self.translated) {
             (Some(_), _) => OUR_NAME.to_owned(),
@@ -124,7 +127,8 @@ secrets {{
         }
     }
 
-    /// Who charon is to our key server.
+    /// Makes charon establish and then delete an SA with the getvpn responder. Returns the identity
+    /// that charon authenticated as.
     fn authenticates_to_our_key_server(&self) -> Identification {
         let mut config = responder::Config::new(Box::new(OneKey(key())));
         config.certificate = self.certificate.clone();

@@ -1,4 +1,5 @@
-//! The load generator on real key servers, with few members: everything is counted and nothing is timed.
+//! Runs the load generator against real key servers with a small number of members. The tests check
+//! counts, not timings.
 
 use std::path::Path;
 use std::time::Duration;
@@ -67,7 +68,8 @@ async fn a_storm_of_joins_loses_no_member_whether_by_pre_shared_key_or_by_certif
             ..plan(1, authentication)
         };
         let report = registrations::run(&storm).await.expect("it runs");
-        // Both rates, as docs/benchmarks.md has them of a quiet machine.
+        // Print the registration rate. `docs/benchmarks.md` lists the rates of both methods on an
+        // idle machine.
         println!("{report}");
         assert!(report.is_clean(), "{report}");
         assert_eq!(report.registrations.times.len(), STORM, "{report}");

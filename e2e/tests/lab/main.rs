@@ -1,4 +1,5 @@
-//! Groups of real processes in network namespaces, and our wire formats in the hands of other people's tools.
+//! Tests with real processes in network namespaces, and interoperability tests of the wire formats
+//! against third-party tools.
 
 mod alone;
 mod compatibility;

@@ -1,4 +1,4 @@
-//! Who may do what at key servers: the table of the threat model, tried cell by cell on real programs.
+//! Checks every cell of the threat model's permission matrix against real key servers.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -29,19 +29,19 @@ const LIMIT: Duration = Duration::from_secs(120);
 const PAGE: &str = "docs/explanation/threat-model.md";
 const SECTION: &str = "## Which certificate opens what at a key server";
 
-/// A certificate and its key.
+/// The paths of a certificate and its private key.
 #[derive(Clone)]
 struct Pair(PathBuf, PathBuf);
 
 struct Actor {
-    /// Shown to connections over TLS.
+    /// The client certificate for TLS connections, if any.
     tls: Option<Pair>,
-    /// Shown at registration, and the host name in it.
+    /// The certificate for IKE registration, and the host name that it certifies.
     member: (Pair, String),
 }
 
 impl Actor {
-    /// Somebody with one certificate for this name.
+    /// Creates an actor that uses the same certificate for TLS and for registration as `name`.
     fn with(pair: Pair, name: &str) -> Self {
         Self {
             tls: Some(pair.clone()),
@@ -50,7 +50,8 @@ impl Actor {
     }
 }
 
-/// The rows of the table: the first cell of each, and the others by the words above them.
+/// Parses the permission matrix. Each row has an actor's name and a list of
+/// `(operation, is_allowed)` pairs.
 fn table() -> Vec<(String, Vec<(String, bool)>)> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE);
     let text = std::fs::read_to_string(page).expect("the page");
@@ -77,7 +78,8 @@ fn table() -> Vec<(String, Vec<(String, bool)>)> {
         .collect()
 }
 
-/// The lab, a directory for certificates, and the member whose process plays everybody who registers.
+/// A lab and a temporary directory for certificates. The member `m-2` is restarted with each
+/// actor's credentials to test registration.
 struct Stage {
     rig: Rig,
     home: tempfile::TempDir,
@@ -93,7 +95,8 @@ impl Stage {
         Pair(file("pem"), file("key"))
     }
 
-    /// A certificate for `name` by the lab's authority `kind` that ended long ago.
+    /// Issues an expired certificate for `name` from the lab's CA of the given `kind` (`ike` or
+    /// `tls`).
     fn ended(&self, kind: &str, name: &str) -> Pair {
         let Pair(certificate, key) = self.of_node("kept", kind);
         let read = |path| std::fs::read_to_string(path).expect("the lab's authority");
@@ -115,7 +118,7 @@ impl Stage {
         Pair(file("pem"), file("key"))
     }
 
-    /// Somebody else's authority, which issues for whomever it likes.
+    /// Returns an actor with a certificate for `m-2` from an untrusted CA.
     fn stranger(&self) -> Actor {
         let name = "m-2.member.getvpn";
         let subject = Subject {
@@ -185,7 +188,7 @@ impl Stage {
         }
     }
 
-    /// Starts the member `m-2` with what the actor has.
+    /// Restarts the member `m-2` with the actor's credentials, and returns whether it registers.
     fn joins(&mut self, actor: &Actor) -> Result<bool> {
         let node = self.rig.lab.node("m-2")?.clone();
         let directory = node.configuration.parent().expect("a directory");
@@ -207,7 +210,7 @@ impl Stage {
         Ok(self.rig.member("m-2")?["groups"][0]["registered"] == true)
     }
 
-    /// TLS as this actor speaks it.
+    /// Builds a TLS client configuration with the actor's certificate.
     fn tls(&self, actor: &Actor) -> Result<Arc<ClientConfig>> {
         let trust = credentials(self.rig.lab.lab_name()).trust;
         let config = match &actor.tls {
@@ -228,7 +231,8 @@ impl Stage {
         Ok(Arc::new(config))
     }
 
-    /// Asks the admin API. While nobody leads, again.
+    /// Returns whether the admin API accepts `request` from the actor. Retries while there is no
+    /// primary.
     fn asks(
         &self,
         actor: &Actor,
@@ -253,7 +257,7 @@ impl Stage {
         })
     }
 
-    /// Whether a key server answers what only another key server may ask.
+    /// Returns whether a key server accepts the actor as a Raft peer.
     fn is_peer(&self, actor: &Actor) -> Result<bool> {
         let tls = self.tls(actor)?;
         let home = tempfile::tempdir()?;
@@ -275,7 +279,8 @@ impl Stage {
         }
     }
 
-    /// Nobody is asked who he is there. In the lab the endpoint listens on the loopback address alone.
+    /// Returns whether the metrics endpoint responds. It requires no authentication, and in the lab
+    /// it listens only on loopback.
     fn reads_metrics(&self) -> Result<bool> {
         let node = self.rig.lab.node("ks-0")?;
         let text = namespace::inside(&node.namespace, || {
@@ -290,7 +295,7 @@ impl Stage {
         Ok(text.contains("getvpn_keyserver_primary"))
     }
 
-    /// Runs `work` where the lab's administrator is.
+    /// Runs `work` in the lab's core network namespace, from which the administrator connects.
     fn inside<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> Result<T> {
         let core = self.rig.lab.lab_name().core_namespace();
         Ok(namespace::inside(&core, || {

@@ -1,4 +1,5 @@
-//! Before the first registration: what a member that fails closed lets go, and that it can still register.
+//! Tests fail-close before the first registration: which traffic a member lets out, and that the
+//! member can still register.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -14,7 +15,7 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const ICMP: u8 = 1;
 
-/// Kills all key servers and starts all members again, so that none can register.
+/// Kills all key servers and restarts all members, so that no member can register.
 fn start_without_key_servers(rig: &mut Rig) {
     rig.kill_key_servers().expect("kill");
     let members: Vec<String> = rig.members().into_iter().map(|node| node.name).collect();
@@ -31,14 +32,14 @@ fn start_without_key_servers(rig: &mut Rig) {
     }
 }
 
-/// Sends datagrams to ports 1 to 100, connects to some ports, and pings.
+/// Sends UDP datagrams to ports 1 to 100, attempts three TCP connections, and sends pings.
 fn mixed_packets(rig: &Rig, from: &str, to: IpAddr, rounds: usize) {
     let inside = rig.lab.node(from).expect("node").namespace.clone();
     namespace::inside(&inside, || {
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
         for _ in 0..rounds {
             for port in 1..=100 {
-                // What the firewall rules refuse may be told to the sender.
+                // Ignore errors, because a send fails if the firewall drops the packet.
                 let _refused = socket.send_to(b"mixed", SocketAddr::new(to, port));
             }
         }
@@ -53,7 +54,8 @@ fn mixed_packets(rig: &Rig, from: &str, to: IpAddr, rounds: usize) {
     let _unanswered = rig.run(from, &["ping", "-c", "3", "-i", "0.2", "-W", "1", &to]);
 }
 
-/// What one node sent, by protocol and destination port, without what belongs to link and keying.
+/// Counts the packets from `source` by protocol and destination port, excluding link-level and IKE
+/// traffic.
 fn sent_by(seen: &[Seen], source: IpAddr) -> BTreeMap<(u8, u16), usize> {
     let mut counts = BTreeMap::new();
     for packet in seen
@@ -66,7 +68,8 @@ fn sent_by(seen: &[Seen], source: IpAddr) -> BTreeMap<(u8, u16), usize> {
     counts
 }
 
-/// Whether the kernel of a member holds what `allowClear` frees (port 9), and the drop of all the rest behind it.
+/// Returns whether a member's nftables ruleset has the `allowClear` rule for port 9, and whether it
+/// has the final fail-close drop rule.
 fn list_and_tail(rig: &Rig, member: &str) -> (bool, bool) {
     let rules = rig.run(member, &["nft", "list", "ruleset"]).expect("rules");
     let holds = |words: &str, verdict: &str| {
@@ -92,7 +95,7 @@ fn only_freed_flows_leave_a_closed_member_and_only_open_members_leak() {
     assert_eq!(list_and_tail(&rig, "m-1"), (true, true));
     let nodes = rig.members();
     let recording = rig.record().expect("capture");
-    // 10,000 datagrams from one closed member, fewer from the others.
+    // The first fail-closed member sends 10,000 datagrams, and every other member sends 200.
     for (index, node) in nodes.iter().enumerate() {
         let to = nodes[(index + 1) % nodes.len()].addresses.ipv4.into();
         let rounds = if index == 0 { 100 } else { 2 };
@@ -115,7 +118,7 @@ fn only_freed_flows_leave_a_closed_member_and_only_open_members_leak() {
         let status = rig.member(&node.name).expect("status");
         assert_eq!(status["guard"]["closed"], index < 2, "{}", node.name);
         assert_eq!(status["guard"]["exposed"], index >= 2, "{}", node.name);
-        // The rules are looked at from time to time, so the count may be a moment behind.
+        // The member polls its nftables counters periodically, so the count may lag.
         let counted = || {
             let status = rig.member(&node.name)?;
             let count = status["guard"]["exposures"]["exposed_outbound"].as_u64();
@@ -128,7 +131,7 @@ fn only_freed_flows_leave_a_closed_member_and_only_open_members_leak() {
     assert_eq!(leaking, ["m-3", "m-4", "m-5"]);
 }
 
-/// Sends mixed packets from `m-1` to `m-2`, of which none may leave.
+/// Sends mixed packets from `m-1` to `m-2`, and asserts that none of them leaves `m-1`.
 fn assert_nothing_leaves(rig: &Rig) {
     let address = |name: &str| IpAddr::from(rig.lab.node(name).expect("node").addresses.ipv4);
     let recording = rig.record().expect("capture");
@@ -154,7 +157,7 @@ fn with_everything_encrypted_and_an_empty_list_a_member_lets_nothing_go_and_stil
         .collect();
     start_without_key_servers(&mut rig);
     assert_nothing_leaves(&rig);
-    // A new start with key servers there registers through its own firewall rules.
+    // Once the key servers are back, the members can register through their own fail-close rules.
     for name in key_servers {
         rig.start(&name).expect("start");
     }
@@ -162,7 +165,8 @@ fn with_everything_encrypted_and_an_empty_list_a_member_lets_nothing_go_and_stil
         rig.heal(&node.name).expect("registered");
     }
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    // Whoever is told to forget its keys is closed again until a key server admits it.
+    // `reregister --fresh` discards the keys, so the member fails closed again until it has
+    // registered.
     rig.kill_key_servers().expect("kill");
     let node = rig.lab.node("m-1").expect("node");
     let program = node.program.display().to_string();

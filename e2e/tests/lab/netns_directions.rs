@@ -1,4 +1,5 @@
-//! Members that send unencrypted, accept clear, or keep a flow unencrypted: what the wire shows of each.
+//! Checks the packets on the wire for members that send plaintext, accept plaintext, or bypass
+//! encryption for a flow.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// IP protocol number of ICMP.
 const ICMP: u8 = 1;
 
-/// The quickstart, in whose group everybody receives encrypted packets and nobody sends them.
+/// Returns the quickstart resources with a `ReceiveOnly` group, whose members accept ESP but send
+/// plaintext.
 fn receive_only() -> String {
     text_of("quickstart.yaml").replacen(
         "  groupID: 1234\n",
@@ -25,7 +27,8 @@ fn address(rig: &Rig, name: &str) -> IpAddr {
     rig.lab.node(name).expect("node").addresses.ipv4.into()
 }
 
-/// How pings and their answers went from one member to another: whether some were ESP, and whether some were clear.
+/// Returns whether any ESP packet, and whether any plaintext ICMP packet, went from one member to
+/// another.
 fn ways(rig: &Rig, seen: &[Seen], from: &str, to: &str) -> (bool, bool) {
     let (from, to) = (address(rig, from), address(rig, to));
     let between = || seen.iter().filter(|packet| packet.is_between(from, to));
@@ -79,11 +82,11 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
     let seen = recording.finish().expect("capture");
     assert_eq!(ways(&rig, &seen, one, other), CLEAR);
     assert_eq!(ways(&rig, &seen, other, one), CLEAR);
-    // The one that encrypts already is understood, as its pings were answered.
+    // One member already encrypts. Its pings succeeded, so the passive members can decrypt them.
     for passive in [one, other] {
         assert_eq!(ways(&rig, &seen, early, passive), ESP);
         assert_eq!(ways(&rig, &seen, passive, early), CLEAR);
-        // Packets are counted a moment after they were let through.
+        // The packet counters lag slightly behind delivery, so poll.
         Rig::wait_for("the count of what was opened", LIMIT, || {
             Ok((opened(passive) > 0).then_some(()))
         })
@@ -138,7 +141,7 @@ fn a_member_that_only_accepts_and_one_that_may_accept_clear_understand_each_othe
     assert_eq!(ways(&rig, &seen, another, only), CLEAR);
 }
 
-/// Packets that a member sent with each of its keys.
+/// Returns the total number of packets that a member has sent with its traffic keys.
 fn sent_with_keys(rig: &Rig, name: &str) -> u64 {
     let status = rig.member(name).expect("status");
     let keys = status["groups"][0]["trafficKeys"].as_array().cloned();
@@ -154,7 +157,8 @@ fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
     let bypass = "  bypass: [{ name: icmp, protocol: ICMP, destination: 10.1.0.0/16 }]\n";
     let text = with_members(&encrypt_everything(), &[("branch", 2, bypass)]);
     let rig = Rig::up_text(&text, "bypass", None).expect("lab");
-    // Another protection on the same interface, which comes after ours.
+    // Add a counter that stands in for another security tool on the same interface, hooked in after
+    // getvpn.
     rig.run(
         "m-1",
         &[

@@ -1,4 +1,5 @@
-//! What users see when something is wrong: one clear line, the right exit code, nothing lost.
+//! Tests user-facing errors. Each failure must give a clear message and the right exit code, and
+//! must lose no data.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,7 +11,7 @@ use testbed::provision::certificates::{Authority, Subject};
 use super::support::programs::{program, run};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// The files of a member's certificate and its key.
+/// The file names of a member's certificate and private key.
 const CERTIFICATE: [&str; 2] = ["ike.pem", "ike.key"];
 
 fn lab_up(text: &str) -> (i32, String) {
@@ -75,9 +76,9 @@ fn a_key_server_refuses_what_is_not_its_own() {
             .arg("--config")
             .arg(&node.configuration))
     };
-    // The same addresses twice.
+    // A second process fails because the listen address is in use.
     assert_says(&start(), 2, &["metrics.listen", "127.0.0.1:9445", "in use"]);
-    // A second process on one volume.
+    // With another port, the second process fails because the volume is in use.
     let configuration = std::fs::read_to_string(&node.configuration).expect("configuration");
     std::fs::write(&node.configuration, configuration.replace("9445", "9545")).expect("write");
     assert_says(&start(), 13, &["data"]);
@@ -89,7 +90,7 @@ fn a_key_server_refuses_what_is_not_its_own() {
         .expect("directory")
         .join("data/keyserver.redb");
     let kept = std::fs::read(&database).expect("database");
-    // A file of somebody else.
+    // A file that is not a key server database is rejected and left unchanged.
     std::fs::write(&database, b"this is no database of a key server").expect("write");
     let (code, text) = start();
     assert!(matches!(code, 10 | 12), "{code}: {text}");
@@ -98,7 +99,7 @@ fn a_key_server_refuses_what_is_not_its_own() {
         std::fs::read(&database).expect("database"),
         b"this is no database of a key server"
     );
-    // Another sealing key.
+    // A wrong sealing key is rejected.
     std::fs::write(&database, &kept).expect("write");
     let sealing = node
         .configuration
@@ -110,13 +111,14 @@ fn a_key_server_refuses_what_is_not_its_own() {
     let (code, text) = start();
     assert_eq!(code, 10, "{text}");
     assert!(text.contains("seal"), "{text}");
-    // With its own key it is back, and nothing is lost.
+    // With the correct sealing key, the key server starts again and has lost nothing.
     std::fs::write(&sealing, right).expect("write");
     rig.heal("ks-2").expect("heal");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
 }
 
-/// Restarts a member and waits until its log says `word`.
+/// Restarts a member and waits until its log contains `phrase`. Then kills the member and returns
+/// the log.
 fn restart_until_it_says(rig: &mut Rig, name: &str, word: &str) -> String {
     let node = rig.lab.node(name).expect("node").clone();
     rig.kill(name).expect("kill");
@@ -125,7 +127,8 @@ fn restart_until_it_says(rig: &mut Rig, name: &str, word: &str) -> String {
         .arg(&node.program)
         .arg("--config")
         .arg(&node.configuration)
-        // At a terminal it would refuse credentials that cannot work.
+        // Detach stdin, because on a terminal the member refuses to start with unusable
+        // credentials.
         .stdin(Stdio::null())
         .stderr(std::fs::File::create(node.log.with_extension("retry")).expect("log"))
         .spawn()
@@ -176,7 +179,8 @@ fn a_member_with_the_wrong_key_or_group_says_why_and_leaks_nothing() {
     assert!(audit.is_clean(), "{audit:?}");
 }
 
-/// Replaces the certificate and key of the member `m-1` by what `authority` issues, and gives what was there before.
+/// Replaces the certificate and key of the member `m-1` with a pair issued by `ca`. Returns the
+/// previous file contents.
 fn replace_certificate(
     directory: &Path,
     authority: &Authority,
@@ -200,7 +204,7 @@ fn replace_certificate(
     kept
 }
 
-/// Puts the right certificate back, with which the member works again.
+/// Restores the original certificate, and asserts that the member works again.
 fn restore_certificate(rig: &mut Rig, directory: &Path, kept: [Vec<u8>; 2]) {
     for (name, content) in CERTIFICATE.iter().zip(kept) {
         std::fs::write(directory.join(name), content).expect("write");
@@ -244,7 +248,7 @@ fn a_certificate_that_is_over_is_refused_and_the_key_server_says_since_when() {
     let directory = node.configuration.parent().expect("directory").to_owned();
     let kept = replace_certificate(&directory, &authority, Some((2024, 5, 6)));
     restart_until_it_says(&mut rig, "m-1", "refused our identity or our proof of it");
-    // It may answer before it writes.
+    // The key server may respond before it writes the log line, so poll.
     let said = Rig::wait_for("a key server to say what was wrong", LIMIT, || {
         for node in &key_servers {
             let log = std::fs::read_to_string(&node.log)?;
@@ -258,7 +262,7 @@ fn a_certificate_that_is_over_is_refused_and_the_key_server_says_since_when() {
     });
     println!("{}", said.expect("a line in a log"));
     restore_certificate(&mut rig, &directory, kept);
-    // With a certificate of the same authority that is not over, it is let in.
+    // An unexpired certificate from the same CA is accepted.
     let kept = replace_certificate(&directory, &authority, None);
     rig.kill("m-1").expect("kill");
     rig.heal("m-1").expect("heal");

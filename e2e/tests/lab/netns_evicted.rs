@@ -1,4 +1,4 @@
-//! Evictions: what the evicted member reports, and what the administrator is told.
+//! Tests how an eviction is reported by the evicted member and to the administrator.
 
 use std::net::Ipv4Addr;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The examples other than the quick start, on real processes.
+//! Runs the examples other than the quickstart with real processes.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -27,8 +27,9 @@ fn multicast_is_encrypted_once_and_rekeyed_by_one_datagram() {
     let rig = Rig::up(&example("multicast.yaml"), "mcast", None).expect("lab");
     let watch = rig.watch().expect("capture");
     let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
-    // Fast enough that packets travel in trains, which a router of multicast must not swallow; slow enough that a
-    // stalled machine does not fill the kernel's queues, since every packet is forwarded on its own.
+    // The rate is high enough to produce GSO batches, which a multicast router must not drop. It is
+    // low enough that a stalled machine does not overflow the kernel's queues, since each packet is
+    // forwarded separately.
     let stream = rig.multicast("m-1", "m-2", group, 1_000).expect("traffic");
     let other = rig
         .multicast("m-1", "m-3", group, 1)
@@ -37,7 +38,8 @@ fn multicast_is_encrypted_once_and_rekeyed_by_one_datagram() {
         Ok((stream.received() > 100).then_some(()))
     })
     .expect("multicast");
-    // Until the member has noticed that its application joined the group, packets pass it by.
+    // Packets are lost until the member notices that its application has joined the multicast
+    // group.
     let missed = stream.missing();
     let before = rig.active_spi("m-2").expect("status");
     rig.rekey(&RekeyRequest::default()).expect("rekey");
@@ -64,7 +66,8 @@ fn multicast_is_encrypted_once_and_rekeyed_by_one_datagram() {
     assert!(audit.is_clean(), "{audit:?}");
 }
 
-/// The seconds at which a member registered first and last, and how often it replaced its firewall rules between them.
+/// Parses a member's log. Returns the times of the first and last registration in seconds since
+/// midnight, and the number of firewall updates between them.
 fn while_registering(log: &str) -> (f64, f64, usize) {
     let second = |line: &str| -> Option<f64> {
         let (time, _) = line.trim().split_once('Z')?;
@@ -91,12 +94,13 @@ fn two_groups_keep_their_members_apart() {
     let node = rig.lab.node("m-1").expect("a member");
     let log = std::fs::read_to_string(&node.log).expect("a log");
     let (first, last, between) = while_registering(&log);
-    // Rules that hold everything back are not replaced for each group, but once a second.
+    // While fail-close is active, the firewall is updated at most once a second, not once per
+    // group.
     assert!(between <= (last - first) as usize, "{log}");
     let watch = rig.watch().expect("capture");
-    // Ping belongs to `data`, which member 3 is not in.
+    // ICMP is covered by the group `data`, which does not include `m-3`.
     assert_eq!(rig.ping_all().expect("ping"), (6, 12));
-    // The test's port belongs to `voice`, which member 4 is not in.
+    // The test traffic's port is covered by the group `voice`, which does not include `m-4`.
     let call = rig.traffic("m-1", "m-3", 500).expect("traffic");
     Rig::wait_for("a call between members of both groups", LIMIT, || {
         Ok((call.received() > 200).then_some(()))

@@ -1,4 +1,5 @@
-//! A gateway as sites have it: networks that no rule names, fragments, translated addresses, traffic between other sites.
+//! Tests a site gateway with networks that no rule covers, IP fragments, NAT, and transit traffic
+//! between other sites.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
@@ -9,14 +10,16 @@ use testbed::namespace;
 
 use super::support::host::{Host, at, run};
 
-/// Longer than anything takes, also on a busy machine.
+/// A generous timeout, which allows for a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-/// A host behind the gateway: in the group's network, in one whose datagrams to one port are the group's, in none.
+/// Addresses of the host behind the gateway. The group protects all traffic from
+/// `PROTECTED_ADDRESS`, one UDP port from `PORT_RULE_ADDRESS`, and nothing from `GUEST_ADDRESS`.
 const INSIDE: &str = "10.1.200.5";
 const BY_PORT: &str = "10.7.0.5";
 const GUEST: &str = "192.168.5.5";
 
-/// Hangs a host with all three addresses on a member, which becomes a gateway.
+/// Attaches a host with all three test addresses behind `member`, which makes that member a
+/// gateway.
 fn host_behind(rig: &Rig, member: &str) -> Host {
     let host = Host::new("gvt-behind");
     let address = rig.lab.node(member).expect("node").addresses.ipv4;
@@ -46,7 +49,8 @@ fn host_behind(rig: &Rig, member: &str) -> Host {
     host
 }
 
-/// Whether packets between the two were encrypted, by those that crossed the core.
+/// Captures the packets between `endpoints` while `action` runs, and returns for each packet
+/// whether it was ESP.
 fn encrypted(rig: &Rig, ends: (&str, IpAddr), act: impl FnOnce()) -> Vec<bool> {
     let recording = rig.record().expect("capture");
     act();
@@ -75,7 +79,7 @@ fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
     let (gateway, peer, third) = (address("m-1"), address("m-2"), address("m-3"));
     let ping = |source: &str| at(&host, &format!("ping -c 2 -i 0.2 -w 60 -I {source} {peer}"));
 
-    // The member learns by itself that it is a gateway now.
+    // The member detects automatically that it has become a gateway.
     let all = encrypted(&rig, (INSIDE, peer), || ping(INSIDE));
     assert!(all.len() >= 2 && all.iter().all(|esp| *esp), "{all:?}");
     let all = encrypted(&rig, (GUEST, peer), || ping(GUEST));
@@ -97,7 +101,7 @@ fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
     });
     assert!(all.len() >= 3 && all.iter().all(|esp| *esp), "{all:?}");
 
-    // What two other sites send each other by way of this one stays as it is.
+    // Transit traffic between two other sites is forwarded unchanged.
     run(
         &rig,
         "core",
@@ -112,7 +116,7 @@ fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
     run(&rig, "m-2", &format!("ping -c 2 -i 0.2 -w 60 {third}"));
     assert!(forwarded() >= before + 2, "they came by");
 
-    // The gateway gives everything that leaves by its uplink its own address, from one moment to the next.
+    // Enable masquerading on the gateway's uplink while traffic is flowing.
     let mut others = Command::new("ip");
     others.args([
         "netns", "exec", &host.0, "ping", "-q", "-i", "0.01", "-I", INSIDE,

@@ -1,4 +1,4 @@
-//! Key servers and sites behind members, as a lab has them that somebody describes.
+//! Tests user-defined lab topologies with key servers and sites behind gateways.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,10 +10,9 @@ use testbed::ping;
 use testbed::preflight;
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Seconds that a ping may take.
 const PING: u32 = 10;
 
-/// The text of a GroupMember of the group `branch` that is one member.
+/// Returns the manifest of a GroupMember in the group `branch` that stands for a single lab member.
 fn member(name: &str, annotations: &str, more: &str) -> String {
     format!(
         "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata:\n  name: {name}\n  annotations: {{ lab.getvpn.dev/members: {name}, {annotations} }}\nspec:\n  groupRef: {{ name: branch }}\n{more}"
@@ -33,12 +32,13 @@ fn members_outside_register_and_are_rekeyed_where_the_key_server_is_behind_a_gat
         group.to_owned(),
         member("m-1", "lab.getvpn.dev/behind: ks-0", ""),
         member("m-2", "", ""),
-        // It registers at port 4500, at which its gateway also expects encrypted packets.
+        // This member registers on port 4500, where the gateway also expects UDP-encapsulated ESP.
         member("m-3", "", "  natTraversal: Required\n"),
     ]
     .concat();
     let mut rig = Rig::up_text(&text, "behind", None).expect("lab");
-    // The gateway has its policy by now, and drops unencrypted what that encrypts.
+    // Register again now that the gateway has its policy and drops plaintext that the policy
+    // covers.
     for member in ["m-2", "m-3"] {
         rig.kill(member).expect("kill");
         rig.heal(member).expect("registered again");
@@ -69,7 +69,7 @@ fn hosts_of_sites_talk_through_their_gateways_and_through_the_second_one_when_th
     let audit = watch.finish().expect("capture");
     assert!(audit.is_clean(), "{audit:?}");
 
-    // As the page about sites says.
+    // Fail over to the second gateway as the guide on sites describes.
     rig.run("core", &["ip", "link", "set", "m-1", "down"])
         .expect("down");
     let route = ["ip", "route", "delete", "default", "metric", "1"];
@@ -86,7 +86,7 @@ fn hosts_of_sites_talk_through_their_gateways_and_through_the_second_one_when_th
     );
 }
 
-/// Runs the plugin for the lab `changes`; exit code and standard output.
+/// Runs the plugin against the lab `changes`. Returns the exit code and stdout.
 fn plugin(arguments: &[&str]) -> (Option<i32>, String) {
     let program = preflight::check().expect("programs").plugin;
     let output = Command::new(program)
@@ -122,7 +122,7 @@ fn a_running_lab_takes_changed_resources_and_an_evicted_member_back() {
     };
     all_talk();
 
-    // A rule for everybody, and an exception of the members' own.
+    // Add a group-wide rule and a member-local bypass.
     let file = tempfile::Builder::new()
         .suffix(".yaml")
         .tempfile()
@@ -143,14 +143,14 @@ fn a_running_lab_takes_changed_resources_and_an_evicted_member_back() {
     assert!(list.contains("destination ports 80-80"), "{list}");
     assert!(list.contains("destination ports 2049-2049"), "{list}");
     all_talk();
-    // One more member, which nobody knew when the lab was started.
+    // Add a member that did not exist when the lab was started.
     assert_eq!(
         plugin(&["lab", "apply", "-f", &path, "--members", "3"]).0,
         Some(0)
     );
     let (code, said) = plugin(&["lab", "ping", "--all", "--wait", "10"]);
     assert_eq!((code, said.trim()), (Some(0), "6 of 6 pings answered"));
-    // What needs another lab is refused, and changes nothing.
+    // A change that requires recreating the lab is rejected and has no effect.
     std::fs::write(&path, changed.replace("replicas: 3", "replicas: 1")).expect("written");
     assert_eq!(plugin(&["lab", "apply", "-f", &path]).0, Some(2));
 }

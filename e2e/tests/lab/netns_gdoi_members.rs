@@ -1,4 +1,5 @@
-//! Members that get their keys by GDOI: from our key servers, and from that of the Python implementation.
+//! Tests members that get their keys by GDOI, both from getvpn key servers and from the Python GDOI
+//! key server.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,7 @@ use crate::support::pki::{Authority, Kind};
 const LIMIT: Duration = Duration::from_secs(60);
 const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
-/// The first YAML of a page for users.
+/// Returns the first YAML block of a how-to guide.
 fn from_page(name: &str) -> String {
     let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to");
     let text = fs::read_to_string(pages.join(name)).expect("the page");
@@ -33,7 +34,8 @@ fn group(rig: &Rig, member: &str) -> Value {
     rig.member(member).expect("status")["groups"][0].take()
 }
 
-/// Starts a member again, with the configuration of the page and `more`, until its group is as `wanted`.
+/// Restarts a member with the GDOI guide's configuration, and waits until its group status
+/// satisfies `condition`. A non-empty `overrides` replaces the guide's `allowClear` section.
 fn restart(rig: &mut Rig, member: &str, group_id: u32, more: &str, wanted: fn(&Value) -> bool) {
     rig.kill(member).expect("killed");
     let servers = rig.lab.key_servers();
@@ -70,7 +72,8 @@ fn join(rig: &mut Rig, group_id: u32) {
     }
 }
 
-/// Runs `steps` under traffic between these members: nothing is lost, and nothing is unencrypted.
+/// Runs `steps` while traffic flows between `pairs`. Asserts that no packet is lost or unencrypted,
+/// and that at least `min_spis` SPIs are used.
 fn under_traffic(rig: &Rig, pairs: &[(&str, &str)], keys: usize, steps: impl FnOnce()) {
     let watch = rig.watch().expect("capture");
     let start = |(from, to): &(&str, &str)| rig.traffic(from, to, 200).expect("traffic");
@@ -197,7 +200,8 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
     Rig::wait_for("the member in the list", LIMIT, listed).expect("by its name");
 }
 
-/// Replaces our key servers with `peer.py` at the address of `node`. It sends a new TEK every three seconds.
+/// Replaces the getvpn key servers with `peer.py`, which listens on the address of `node` and sends
+/// a new TEK every three seconds.
 fn third_party_key_server(rig: &Rig, node: &str, cipher: &str) -> Peer {
     rig.kill_key_servers().expect("killed");
     let namespace = &rig.lab.node(node).expect("a node").namespace;
@@ -209,7 +213,7 @@ fn third_party_key_server(rig: &Rig, node: &str, cipher: &str) -> Peer {
 #[ignore = "needs root and python3-cryptography"]
 fn members_of_a_third_party_key_server_exchange_traffic_through_its_multicast_rekeys() {
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-theirs", Some(2)).expect("lab");
-    // Members ask the first key server in vain.
+    // Use the second key server's address, so that members have to fail over from the first.
     let server = third_party_key_server(&rig, "ks-1", "gcm");
     join(&mut rig, 1234);
     let next_key = || {
@@ -220,10 +224,12 @@ fn members_of_a_third_party_key_server_exchange_traffic_through_its_multicast_re
         };
         Rig::wait_for("the next key", LIMIT, changed).expect("a rekey");
     };
-    // It sends each rekey once, perhaps while a member was joining the multicast address.
+    // The Python key server does not retransmit rekeys, so a member may miss one while joining the
+    // multicast group. Wait until both members agree on a key.
     next_key();
     under_traffic(&rig, &[("m-1", "m-2"), ("m-2", "m-1")], 5, || {
-        // It replaces the KEK before every third TEK.
+        // The Python key server replaces the KEK before every third TEK, so five rekeys include a
+        // KEK change.
         (0..5).for_each(|_| next_key());
     });
     for member in MEMBERS {

@@ -1,4 +1,4 @@
-//! Who members are and how they prove it, with all processes in place.
+//! Tests member identities and authentication methods with real processes.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn members_that_name_themselves_by_subject_join_and_are_listed_by_it() {
     );
     let rig = Rig::up_text(&text, "subjects", Some(2)).expect("lab");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    // The key server that answers may hear a moment later of a registration at another one.
+    // The queried key server may lag behind the key server that handled a registration, so poll.
     let rows = Rig::wait_for("both members to be listed", LIMIT, || {
         let rows = rig.member_rows()?;
         Ok((rows.len() == 2).then_some(rows))
@@ -34,8 +34,10 @@ fn members_that_name_themselves_by_subject_join_and_are_listed_by_it() {
     }
 }
 
-/// Lets a member of the group `own` ask the key servers of the group `other`, which know only another method, and then its
-/// own again. Each group is given by name and number.
+/// Asserts that a member of the group `own` is rejected by the key servers of the group `other`,
+/// which use a different authentication method. Then restores the member.
+///
+/// Each group is given as `(name, group ID)`.
 fn asks_the_others_in_vain(rig: &mut Rig, own: (&str, &str), other: (&str, &str)) {
     let key_servers = |group: &str| -> Vec<String> {
         let all = rig.lab.key_servers();
@@ -83,7 +85,7 @@ fn a_group_by_pre_shared_key_and_one_by_certificate_admit_by_their_own_method_on
     asks_the_others_in_vain(&mut rig, by_certificate, by_key);
 }
 
-/// A certificate of this host that ends after `seconds`, in place of the one that `node` has.
+/// Replaces the certificate of `node` with a new certificate that expires after `seconds`.
 fn renew(node: &Node, authority: &Authority, seconds: u64) {
     let folder = node.configuration.parent().expect("a folder");
     let name = node.identity.trim_start_matches("FQDN:");

@@ -1,4 +1,5 @@
-//! Management, routing and keying of others while a member is not registered.
+//! Tests management sessions, routing protocols and transit IKE traffic while a member is not
+//! registered.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -15,17 +16,18 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// IP protocol number of OSPF.
 const OSPF: i32 = 89;
 
-/// The quickstart with everything encrypted, and two members that say this.
+/// Returns the quickstart resources with an encrypt-everything rule and two members whose spec
+/// includes `extra_spec`.
 fn everything(more: &str) -> String {
     with_members(&encrypt_everything(), &[("branch", 2, more)])
 }
 
-/// Whether a member lets nothing pass because nobody registers it.
+/// Returns whether a member is in fail-close mode and has failed at least one registration attempt.
 fn is_closed(status: &Value) -> bool {
     status["guard"]["closed"] == true && status["groups"][0]["failedAttempts"].as_u64() > Some(0)
 }
 
-/// Starts a member again while no key server runs, and waits until it is closed.
+/// Kills the key servers, restarts the member, and waits until it is in fail-close mode.
 fn close(rig: &mut Rig, name: &str) {
     rig.kill_key_servers().expect("kill");
     rig.kill(name).expect("kill");
@@ -46,7 +48,7 @@ fn say(from: &mut TcpStream, to: &mut TcpStream, words: &[u8]) {
     assert_eq!(read, words);
 }
 
-/// One exchange over a session in both directions.
+/// Asserts that `payload` crosses a TCP connection in both directions.
 fn talk(one: &mut TcpStream, other: &mut TcpStream, words: &[u8]) {
     say(one, other, words);
     say(other, one, words);
@@ -63,14 +65,14 @@ fn a_session_of_an_administrator_survives_while_the_member_is_not_registered() {
     let node = rig.lab.node("m-1").expect("node").clone();
     let address = SocketAddr::from((node.addresses.ipv4, 22));
     let listener = inside(&node.namespace, || TcpListener::bind(address));
-    // The administrator is outside of the group.
+    // The administrator connects from outside the group.
     let core = rig.lab.lab_name().core_namespace();
     let mut administrator = inside(&core, || TcpStream::connect_timeout(&address, LIMIT));
     let (mut session, _) = listener.accept().expect("accepted");
     talk(&mut administrator, &mut session, b"registered");
     close(&mut rig, "m-1");
     talk(&mut administrator, &mut session, b"not registered any more");
-    // Nothing else passes: another port of the same member does not answer.
+    // Only the bypassed port is open. A connection to another port of the member fails.
     let other = SocketAddr::from((node.addresses.ipv4, 23));
     let _listening = inside(&node.namespace, || TcpListener::bind(other));
     let refused = namespace::inside(&core, || {
@@ -79,7 +81,7 @@ fn a_session_of_an_administrator_survives_while_the_member_is_not_registered() {
     assert!(refused.expect("asked"));
 }
 
-/// A socket that waits so long for a greeting.
+/// Opens a raw OSPF socket with the given read timeout.
 fn routing_socket(namespace: &str, address: Ipv4Addr, patience: Duration) -> Socket {
     inside(namespace, || {
         let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(OSPF)))?;
@@ -89,7 +91,7 @@ fn routing_socket(namespace: &str, address: Ipv4Addr, patience: Duration) -> Soc
     })
 }
 
-/// Sends a greeting and says whether the other end received it.
+/// Sends `payload` as an OSPF packet, and returns whether the socket `to` received it.
 fn greets(from: &Socket, to: &Socket, address: Ipv4Addr, words: &[u8]) -> bool {
     let destination = SockAddr::from(SocketAddr::from((address, 0)));
     if from.send_to(words, &destination).is_err() {
@@ -97,7 +99,7 @@ fn greets(from: &Socket, to: &Socket, address: Ipv4Addr, words: &[u8]) -> bool {
     }
     let mut packet = [0_u8; 256];
     let mut reading = to;
-    // Behind the IP header without options.
+    // The payload follows the 20-byte IP header.
     matches!(reading.read(&mut packet), Ok(length) if packet.get(20..length) == Some(words))
 }
 
@@ -108,7 +110,8 @@ fn greetings_of_a_routing_protocol_go_on_while_the_member_is_not_registered() {
     for (list, closed, passes) in [
         ("[{ name: ospf, protocol: OSPF }]", "presets: []", true),
         ("[{ name: gre, protocol: GRE }]", "presets: []", false),
-        // In the member's own list, which does not count before the first registration.
+        // With `localBypass: Exclude`, the bypass list does not apply before the first
+        // registration.
         (
             "[{ name: ospf, protocol: OSPF }]",
             "presets: [], localBypass: Exclude",
@@ -120,7 +123,7 @@ fn greetings_of_a_routing_protocol_go_on_while_the_member_is_not_registered() {
         let node = rig.lab.node("m-1").expect("node").clone();
         let core = rig.lab.lab_name().core_namespace();
         let (own, gateway) = (node.addresses.ipv4, node.addresses.gateway_ipv4);
-        // Only what must not come is not waited for longer.
+        // Use a short timeout only if the packet is expected to be dropped.
         let patience = if passes {
             LIMIT
         } else {
@@ -144,7 +147,8 @@ fn greetings_of_a_routing_protocol_go_on_while_the_member_is_not_registered() {
     }
 }
 
-/// Makes a namespace behind `m-1`, and in it the process of `m-2`, which then reaches key servers through `m-1` alone.
+/// Moves the network namespace of `m-2` behind `m-1`, so that it reaches the key servers only
+/// through `m-1`. Returns the namespace's name.
 fn move_behind(rig: &mut Rig) -> String {
     let (first, second) = (
         rig.lab.node("m-1").expect("node").clone(),
@@ -155,7 +159,7 @@ fn move_behind(rig: &mut Rig) -> String {
         let words: Vec<&str> = line.split(' ').collect();
         rig.run(node, &words).expect(line);
     };
-    // The cable of m-2 goes to m-1 instead of the core.
+    // Connect `m-2` to `m-1` instead of the core.
     run(rig, "core", "ip link delete m-2");
     run(
         rig,
@@ -210,7 +214,8 @@ fn a_member_behind_a_closed_one_registers_only_when_that_one_frees_keying() {
         rig.kill("m-1").expect("kill");
         rig.kill("m-2").expect("kill");
         move_behind(&mut rig);
-        // The first one has a wrong key and stays closed; key servers go on.
+        // Give `m-1` a wrong key, so that it stays in fail-close mode while the key servers keep
+        // running.
         let node = rig.lab.node("m-1").expect("node").clone();
         let directory = node.configuration.parent().expect("directory").to_owned();
         std::fs::write(directory.join("psk.key"), "ab".repeat(32)).expect("written");
@@ -218,7 +223,7 @@ fn a_member_behind_a_closed_one_registers_only_when_that_one_frees_keying() {
             .expect("refused");
         rig.start_until("m-2", "the second to have tried", |status| {
             let group = &status["groups"][0];
-            // A first attempt may be in vain also where keying is free.
+            // The first attempt can fail even if IKE is allowed, so one failure is not conclusive.
             let enough = !registers && group["failedAttempts"].as_u64() >= Some(3);
             group["registered"] == true || enough
         })

@@ -1,4 +1,4 @@
-//! Traffic keys that have ended are no longer in a member's memory.
+//! Checks that replaced traffic keys are erased from a member's memory.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use testbed::namespace;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Learns the group's traffic keys by registering with the credentials of `member`, whose process is not running.
+/// Fetches the group's traffic keys by registering with the credentials of `member`, whose process
+/// must not be running.
 fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
     let node = rig.lab.node(member).expect("node");
     let key = std::fs::read_to_string(node.configuration.with_file_name("psk.key"));
@@ -80,10 +81,12 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
         .try_into()
         .expect("a process ID");
     rig.kill("m-3").expect("killed");
-    // The first keys arrive by registration, the second ones by a rekey.
+    // The first round checks keys received at registration. The second round checks keys received
+    // in a rekey.
     for _ in 0..2 {
         let keys = traffic_keys(&rig, "m-3");
-        // A key schedule begins with the key, but its halves may lie apart.
+        // Search for each 16-byte half. An AES key schedule starts with the key, but the halves may
+        // not be adjacent.
         let halves = || keys.iter().flat_map(|key| key.as_bytes()[..32].chunks(16));
         let copies = || -> usize {
             halves()

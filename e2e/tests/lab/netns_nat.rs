@@ -1,4 +1,5 @@
-//! Members on hosts that change packets after routing: containers behind NAT, and an uplink that is a bridge port.
+//! Tests members on hosts that modify packets after routing: containers behind NAT, and an uplink
+//! that is a bridge port.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -25,7 +26,8 @@ fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> std::io::Result<T> + 
     done.expect("a namespace").expect("a socket")
 }
 
-/// Sends the canary both ways over a TCP connection, and returns the client's address as the server sees it.
+/// Sends the canary both ways over a TCP connection, and returns the client's address as the server
+/// sees it.
 fn exchange(client: &str, target: SocketAddr, server: &str, port: u16) -> IpAddr {
     let listener = inside(server, || TcpListener::bind(("0.0.0.0", port)));
     let outgoing = inside(client, || TcpStream::connect_timeout(&target, LIMIT));
@@ -83,7 +85,7 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
     println!("{audit:?}");
     assert!(audit.is_clean() && audit.esp_in_udp > 0, "{audit:?}");
 
-    // A host that is no member sends to the published port from a protected address.
+    // A non-member sends plaintext to the published port from a protected address.
     run(&rig, "core", "ip address add 10.1.250.1/32 dev lo");
     let core = rig.lab.lab_name().core_namespace();
     let outsider = inside(&core, || UdpSocket::bind("10.1.250.1:0"));

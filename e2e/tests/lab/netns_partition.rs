@@ -1,4 +1,4 @@
-//! A network that breaks silently: packets vanish, nobody is told.
+//! Tests network partitions that drop packets silently.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
         Ok((name != old).then_some((name, group)))
     })
     .expect("fail-over");
-    // The others rekey without the one that is gone.
+    // The remaining key servers can rekey without the partitioned key server.
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
 
     rig.heal(&old).expect("heal");
@@ -42,7 +42,7 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
             .groups
             .iter()
             .any(|own| own.generation == group.generation);
-        // Whether it may lead again is judged below.
+        // If the old primary leads again, the final assertion decides whether that is acceptable.
         let follows = status.role == ServerRole::Secondary || leader == old;
         Ok((same && follows).then_some(()))
     })
@@ -52,10 +52,10 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
 
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
-    // When the machine stood still, which traffic shows, an election may have had that reason: key servers elect half a second
-    // after the last heartbeat, and the next one was due 150 ms after it.
+    // A gap in the traffic shows that the machine stalled, which can cause an extra election. The
+    // election timeout is 500 ms, and the heartbeat interval is 150 ms.
     let stood_still = report.longest_gap > Duration::from_millis(300);
-    // The winner of the election hands over if the third key server has a higher priority.
+    // The election winner transfers leadership if the third key server has a higher priority.
     let priority = |name: &str| rig.lab.node(name).expect("node").priority;
     let handed_over = still != old && priority(&still) > priority(&new);
     assert!(
@@ -81,7 +81,7 @@ fn a_key_server_without_the_others_mints_nothing() {
     for other in &others {
         network::partition(rig.lab.lab_name(), Cut::Node(other)).expect("cut");
     }
-    // Asking the one that is left to rekey must not succeed, whatever it believes to be.
+    // A rekey on the isolated key server must fail, even if it still considers itself the primary.
     let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
     let left = rig.lab.node(&primary).expect("node").clone();
     let group = rig.group();
@@ -102,7 +102,7 @@ fn a_key_server_without_the_others_mints_nothing() {
             .collect()
     };
     assert_eq!(keys(&status.groups[0]), keys(&before), "no new key");
-    // Members go on with the keys they have.
+    // Members keep using their existing keys.
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     for other in &others {
         rig.heal(other).expect("heal");
@@ -134,7 +134,8 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
         .expect("set aside");
     }
     let watch = rig.watch().expect("capture");
-    // Two key servers and the second member on one side, everybody else on the other. Packets of members pass.
+    // Partition two key servers and `m-2` from the other three key servers. Traffic between members
+    // still passes.
     let alone = |name: &str| apart.iter().any(|node| node.name == name);
     let ends = || servers.iter().map(|node| node.name.as_str());
     for inner in ends().filter(|name| alone(name)).chain(["m-2"]) {
@@ -160,10 +161,10 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
         Ok(Some(registered))
     })
     .expect("status");
-    // At one of them, and at the other as well when the first one answered late.
+    // The member registered with one minority key server, or with both if the first responded late.
     assert!((1..=2).contains(&registered), "{registered}");
 
-    // The majority goes on.
+    // The majority can still rekey.
     rig.rekey(&RekeyRequest::default()).expect("rekey");
     network::join_all(rig.lab.lab_name()).expect("join");
     Rig::wait_for("one set of keys everywhere", LIMIT, || {
@@ -171,7 +172,7 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
         let mut same = rig.active_spi("m-1")? == rig.active_spi("m-2")?;
         for node in &apart {
             let (role, own) = group(node)?;
-            // One of them may be the primary by now.
+            // A key server of the former minority may be the primary by now.
             same &= role != ServerRole::NoQuorum
                 && own.generation == leading.generation
                 && own.members_without_quorum == 0;

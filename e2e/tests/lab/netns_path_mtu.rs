@@ -1,4 +1,4 @@
-//! Links inside the network that carry less than those at its edge.
+//! Tests paths whose MTU is smaller than the MTU of the links at the edge.
 
 use std::net::IpAddr;
 use std::process::Command;
@@ -9,13 +9,15 @@ use e2e::rig::resources::text_of;
 use super::support::host::{Host, run};
 use super::support::transfer::Transfer;
 
-/// Runs `ip` outside of every node: a namespace made inside of one would stay there.
+/// Runs `ip` outside the lab nodes, because a network namespace created inside a node would only be
+/// visible there.
 fn ip(line: &str) {
     let status = Command::new("ip").args(line.split(' ')).status();
     assert!(status.expect("ip is installed").success(), "ip {line}");
 }
 
-/// Makes a member the gateway of a host that has the addresses .2 to .4 of network 100 and the member's number.
+/// Attaches a host behind the member `m-<number>`, which becomes its gateway. The host has the
+/// addresses .2 to .4 in subnet `100 + number`.
 fn host_behind(rig: &mut Rig, encapsulation: &str, number: u16) -> Host {
     let member = format!("m-{number}");
     let site = 100 + number;
@@ -54,7 +56,7 @@ fn host_behind(rig: &mut Rig, encapsulation: &str, number: u16) -> Host {
         "core",
         &format!("ip route add fd00:1:{site}::/64 via fd00:1:{number}::2"),
     );
-    // It learns that it is a gateway when it starts.
+    // Restart the member, so that it detects at startup that it is a gateway.
     rig.kill(&member).expect("kill");
     rig.heal(&member).expect("heal");
     host
@@ -76,7 +78,8 @@ fn raw_esp_goes_past_the_stack_and_its_transfers_go_on_when_a_link_shrinks() {
     assert!(flows.count() > 0, "{rules}");
 }
 
-/// Shrinks links under transfers between two sites, with and without reports of routers; answers the lab.
+/// Lowers the path MTU during TCP transfers between two sites, first with and then without ICMP
+/// errors from the router. Returns the lab.
 fn transfers_in(encapsulation: &str) -> Rig {
     let rule = "    - name: branches-ipv6\n      action: Permit\n      source: fd00:1::/32\n      destination: fd00:1::/32\n";
     let encapsulated = format!("  transform:\n    encapsulation: {encapsulation}\n");
@@ -112,7 +115,8 @@ fn transfers_in(encapsulation: &str) -> Rig {
         }
     };
     shrink(with_reports);
-    // Nobody sends datagrams again, so that only a router's report helps them. What the gateway cuts then gets there.
+    // Datagrams are not retransmitted, so only an ICMP error can reveal the path MTU. The gateway
+    // then fragments them, and they arrive.
     let narrow = "ip route add 10.1.102.4 via 10.1.2.2 mtu lock 1400";
     run(&rig, "core", narrow);
     let ping = "ping -q -M dont -s 1350 -c 1 -i 0.2 -w 60 10.1.102.4";

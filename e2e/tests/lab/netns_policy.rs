@@ -1,4 +1,4 @@
-//! A policy that changes while the flows it is about go on.
+//! Tests policy changes while the affected flows carry traffic.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const ICMP: u8 = 1;
 const UDP: u8 = 17;
 const RATE: u32 = 1_000;
 
-/// The quickstart, whose rule leaves everything but pings unencrypted.
+/// Returns the quickstart resources with a rule that encrypts only ICMP.
 fn pings_only() -> String {
     text_of("quickstart.yaml").replacen(
         "action: Permit\n",
@@ -21,7 +21,8 @@ fn pings_only() -> String {
     )
 }
 
-/// An association like the first one, for all datagrams or for those to one port.
+/// Returns a copy of the policy's first SA that matches UDP, optionally restricted to one
+/// destination port.
 fn datagrams(
     policy: &GroupPolicy,
     name: &str,
@@ -38,7 +39,8 @@ fn datagrams(
 
 fn put(rig: &Rig, policy: &GroupPolicy) {
     let admin = Admin::new(rig.lab.lab_name()).expect("credentials");
-    // An election may leave open whether it was accepted. The same policy once more changes nothing.
+    // Retry, because an election can leave the outcome unknown. Putting the same policy again has
+    // no effect.
     Rig::wait_for("the policy to be accepted", LIMIT, || {
         let accepted = admin.group_call(&rig.lab, &policy.name, async |client| {
             client.put_group(policy).await
@@ -48,7 +50,8 @@ fn put(rig: &Rig, policy: &GroupPolicy) {
     .expect("the policy is accepted");
 }
 
-/// What a member does with the flows of its group, in the order of its list. Those of its own list go unencrypted.
+/// Returns the actions of the group's rules in a member's access list, in order. Skips the member's
+/// local bypass entries, whose action is `clear`.
 fn actions(rig: &Rig, member: &str) -> Vec<String> {
     let status = rig.member(member).expect("status");
     let list = status["accessList"].as_array().cloned().unwrap_or_default();
@@ -58,7 +61,7 @@ fn actions(rig: &Rig, member: &str) -> Vec<String> {
         .collect()
 }
 
-/// Waits until both members do `wanted`.
+/// Waits until the access lists of both members have the `expected` actions.
 fn settle(rig: &Rig, wanted: &[&str]) {
     for member in ["m-1", "m-2"] {
         let what = format!("{member} to follow the new list");
@@ -103,7 +106,8 @@ fn a_flow_goes_from_clear_to_encrypted_to_another_key_and_back_without_loss() {
     pass(100);
     put(&rig, &first);
     settle(&rig, &["encrypt"]);
-    // What was on its way into the packet path is still encrypted, and may leave later than the first unencrypted packets.
+    // Packets already queued in the data path are still encrypted and may leave after the first
+    // plaintext packets, so keep sending.
     pass(RATE.into());
 
     let report = traffic.stop().expect("traffic");

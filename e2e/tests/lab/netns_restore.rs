@@ -1,4 +1,5 @@
-//! Key servers that come back with old or empty volumes: no nonce repeats, and evicted members stay out.
+//! Tests key servers that restart with stale or empty volumes. No nonce may repeat, and evicted
+//! members must stay evicted.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -16,7 +17,8 @@ fn volume(rig: &Rig, key_server: &str) -> PathBuf {
     node.configuration.with_file_name("data")
 }
 
-/// Copies the volumes of these key servers, one at a time, so that the others keep their quorum.
+/// Copies the volumes of `key_servers`, stopping one server at a time so that the cluster keeps its
+/// quorum.
 fn snapshot(rig: &mut Rig, key_servers: &[&str]) -> TempDir {
     let snapshots = tempfile::tempdir().expect("directory");
     for name in key_servers {
@@ -58,7 +60,8 @@ fn restart(rig: &mut Rig, member: &str) {
         .expect("ready");
 }
 
-/// Waits until the key servers list m-3 as evicted, and checks that it is cut off although it registers again.
+/// Waits until the key servers list `m-3` as evicted. Asserts that it is cut off, and that it is
+/// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
     let (admin, group) = (Admin::new(rig.lab.lab_name()).expect("admin"), rig.group());
     Rig::wait_for("the eviction to be listed", LIMIT, || {
@@ -81,7 +84,7 @@ fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
     let mut rig = Rig::up(&example("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
     let snapshots = snapshot(&mut rig, &KEY_SERVERS);
     let watch = rig.watch().expect("capture");
-    // The snapshots do not know the Sender-ID that m-1 gets here.
+    // `m-1` gets a new Sender-ID here, which the snapshots do not contain.
     restart(&mut rig, "m-1");
     assert_eq!(rig.ping_all().expect("ping"), (12, 12));
     let before = rig.active_spi("m-1").expect("status");
@@ -114,11 +117,12 @@ fn an_eviction_survives_old_snapshots_of_two_key_servers() {
     rig.evict("m-3").expect("evicted");
     assert_cut_off(&rig, "m-3");
 
-    // The third key server runs, and the restored ones copy its log.
+    // The third key server stays up, so the restored servers replicate its Raft log.
     restore(&mut rig, &snapshots, &two);
     assert_still_evicted(&mut rig);
 
-    // The third key server is down while the restored ones elect a primary, and repeats the eviction when it returns.
+    // The third key server is down while the restored servers elect a primary. It repeats the
+    // eviction when it returns.
     rig.kill_key_servers().expect("killed");
     restore(&mut rig, &snapshots, &two);
     start(&mut rig, &["ks-2"]);

@@ -1,4 +1,4 @@
-//! Members as the edge of a site: two ways in, and several interfaces.
+//! Tests members as site gateways: redundant gateways, upstream NAT and multiple interfaces.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -9,13 +9,14 @@ use kubectl_getvpn::cluster::diagnosis;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Runs a command line, words separated by blanks, in a node or in the core.
+/// Runs a space-separated command line on a lab node or in the core.
 fn run(rig: &Rig, node: &str, line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     rig.run(node, &words).expect(line);
 }
 
-/// Makes a node an ordinary host that hangs on members, each by a cable of its own.
+/// Turns the node `host` into a plain host that is connected to each of `members` by its own veth
+/// pair.
 fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
     let node = rig.lab.node(host).expect("node").clone();
     rig.kill(host).expect("kill");
@@ -57,7 +58,7 @@ fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
             member,
             &format!("ip route add {}/32 {way}", node.addresses.ipv4),
         );
-        // It learns that it is a gateway when it starts.
+        // Restart the member, so that it detects at startup that it is a gateway.
         rig.kill(member).expect("kill");
         rig.heal(member).expect("heal");
     }
@@ -84,7 +85,7 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
         |name: &str| rig.member(name).expect("status")["groups"][0]["registrations"].clone();
     let before = ["m-1", "m-2", "m-3"].map(registrations);
     let received = |name: &str| rig.member(name).expect("status")["packets"]["received"].as_u64();
-    // Members count packets a moment after they passed them on.
+    // The packet counters lag slightly behind forwarding, so poll.
     let passed_on = |name: &str, count: u64| {
         Rig::wait_for(&format!("{name} to have counted them"), LIMIT, || {
             Ok((received(name) >= Some(count)).then_some(()))
@@ -99,7 +100,7 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     .expect("traffic");
     passed_on("m-1", 500);
     assert_eq!(received("m-2"), Some(0));
-    // The uplink is cut, and routing converges.
+    // Take down the first gateway's uplink, and reroute through the second gateway.
     let cut = Instant::now();
     run(&rig, "core", "ip link set m-1 down");
     run(
@@ -117,7 +118,7 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     println!("{report:?} {audit:?}");
-    // A packet a millisecond.
+    // The traffic rate is one packet per millisecond.
     let without_a_way = u64::try_from(converged.as_millis()).expect("a short time");
     assert!(
         report.lost() < without_a_way + 500,
@@ -128,8 +129,8 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     assert_eq!(after, before, "nobody registered again");
 }
 
-/// What the host `m-4`, whose address is translated before its packets come to the member `m-1`, and the member `m-2` show
-/// on the wire when they talk, and what `m-1` says afterwards.
+/// Pings the member `m-2` from the host `m-4`, whose packets are source-NATed before they reach the
+/// gateway `m-1`. Returns the captured packets and the status of `m-1`.
 fn talk_through_translation(
     text: &str,
     name: &str,
@@ -155,10 +156,11 @@ fn talk_through_translation(
     rig.run("m-4", &["nft", &translation]).expect("translator");
     let recording = rig.record().expect("capture");
     let count = ECHOES.to_string();
-    // With a deadline it goes on until so many were answered, however late; without one it sends so many and no more.
+    // With a deadline (`-w`), ping runs until it has `count` replies. Without a deadline, it sends
+    // exactly `count` requests.
     let end = if answered { ["-w", "60"] } else { ["-W", "1"] };
     let ping = ["ping", "-c", &count, "-i", "0.2", end[0], end[1]];
-    // Whether it is answered is not the question here.
+    // Ignore the ping result, because only the captured packets matter.
     let _ = rig.run("m-4", &[&ping[..], &[&peer.to_string()]].concat());
     let seen = recording.finish().expect("capture");
     let translated: IpAddr = TRANSLATED.parse().expect("an address");
@@ -205,7 +207,8 @@ fn addresses_translated_before_the_member_are_named_when_no_permit_covers_them_a
     assert_eq!(status["guard"]["unmatched"]["unmatched_outbound"], 0);
 }
 
-/// A further cable between a member and the core: the member has .2, the core .1.
+/// Adds a veth pair between a member and the core. In `network`, the member gets address .2 and the
+/// core gets .1.
 fn further_cable(rig: &Rig, member: &str, name: &str, network: &str) {
     let namespace = rig.lab.node(member).expect("node").namespace.clone();
     let at_core = format!("{member}-{name}");
@@ -238,7 +241,7 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
     further_cable(&rig, "m-1", "eth2", "10.1.102");
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
     let (second, third) = (address("m-2"), address("m-3"));
-    // The second member is reached by the second interface, the third one by the first.
+    // Route `m-2` through `eth1`. `m-3` is still reached through `eth0`.
     run(
         &rig,
         "m-1",
@@ -258,8 +261,8 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
     std::fs::write(&node.configuration, lines.join("\n")).expect("written");
     rig.heal("m-1").expect("registered");
     let recording = rig.record().expect("capture");
-    // With a deadline it waits for both answers. Without one it is content with the first, and the second echo may still wait
-    // for the member.
+    // With a deadline (`-w`), ping waits for both replies. Otherwise it could succeed while the
+    // second request is still queued in the member.
     let ping = |to: &str| rig.run("m-1", &["ping", "-c", "2", "-i", "0.2", "-w", "60", to]);
     let left_by = |interface: &str| -> u64 {
         let file = format!("/sys/class/net/{interface}/statistics/tx_packets");

@@ -1,4 +1,5 @@
-//! A key server whose machine stands still, as a virtual machine does that is saved: its clocks go on from where they stood.
+//! Tests a key server whose host is suspended, like a saved virtual machine. Its clocks resume from
+//! where they stopped.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,10 +11,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Longer than the window of the group's pseudotime, which is five seconds.
+/// Duration of the suspension. It exceeds the group's five-second pseudotime window.
 const PAUSE: Duration = Duration::from_secs(8);
 
-/// Stands between a program and the C library: every clock is behind by the seconds that a file holds.
+/// C source of an `LD_PRELOAD` shim for `clock_gettime`. It sets every clock back by the number of
+/// seconds in the file named by `CLOCKS_BEHIND`.
 const CLOCKS: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -40,7 +42,7 @@ int clock_gettime(clockid_t clock, struct timespec *time)
 }
 "#;
 
-/// A key server with such clocks.
+/// A key server process that runs with the clock shim.
 struct KeyServer {
     process: Child,
     behind: PathBuf,
@@ -77,10 +79,11 @@ impl KeyServer {
         kill(Pid::from_raw(pid), signal).expect("it lives");
     }
 
-    /// Stands still, and does not know it afterwards.
+    /// Suspends the key server, then resumes it with its clocks set back so that it cannot notice
+    /// the pause.
     fn stand_still(&self) {
         self.signal(Signal::SIGSTOP);
-        // The time that it misses: nothing happens at its end.
+        // A fixed sleep is needed here, because there is no event to wait for.
         std::thread::sleep(PAUSE);
         std::fs::write(&self.behind, PAUSE.as_secs().to_string()).expect("written");
         self.signal(Signal::SIGCONT);
@@ -104,17 +107,19 @@ fn who_registers_after_the_only_key_server_stood_still_talks_with_those_that_wer
     let directory = tempfile::tempdir().expect("directory");
     rig.kill("ks-0").expect("kill");
     let server = KeyServer::start(&rig, directory.path());
-    // It serves again.
+    // Register `m-3` again to confirm that the restarted key server is serving.
     rig.kill("m-3").expect("kill");
     rig.heal("m-3").expect("registered");
 
-    // Those that talk with each other have no reason to doubt their time.
+    // Keep traffic flowing between `m-2` and `m-3`, so that they have no reason to resynchronize
+    // their pseudotime.
     let others = [("m-2", "m-3"), ("m-3", "m-2")];
     let others = others.map(|(from, to)| rig.traffic(from, to, 50).expect("traffic"));
     server.stand_still();
     rig.kill("m-1").expect("kill");
     rig.heal("m-1").expect("registered");
-    // Nobody has a sign of it but packets that are refused.
+    // Rejected packets are the only sign of the pseudotime skew, so ping until the members
+    // resynchronize.
     for member in ["m-2", "m-3"] {
         let address = rig.lab.node(member).expect("node").addresses.ipv4;
         let ping = ["ping", "-c", "1", "-W", "1", &address.to_string()];

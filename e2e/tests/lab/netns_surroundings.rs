@@ -1,4 +1,5 @@
-//! What firewalls, network managers and administrators do around a member: nothing goes unencrypted meanwhile.
+//! Checks that no plaintext leaks while firewalls, network managers or administrators change a
+//! member's host.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -7,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use e2e::rig::{Rig, example};
 use testbed::node_control;
 
-/// Pings of one round, two milliseconds apart.
+/// Number of pings in one round. They are sent two milliseconds apart.
 const PINGS: &str = "1000";
-/// A firewall of the host's own, as its service loads it.
+/// The ruleset that the host's own firewall service loads.
 const OWN_RULES: &str = "table inet firewall { chain forward { type filter hook forward priority 0; policy accept; }; }";
 
 type Event = fn(&mut Rig);
@@ -19,7 +20,8 @@ fn run(rig: &Rig, line: &str) {
     rig.run("m-1", &words).expect(line);
 }
 
-/// Pings from `m-1` to `m-2` from before `event` to after it: how many were sent and how many answered.
+/// Pings `m-2` from `m-1` throughout `disruption`. Returns the number of requests sent and of
+/// replies received.
 fn ping_through(rig: &mut Rig, event: Event) -> (u64, u64) {
     let namespace = rig.lab.node("m-1").expect("node").namespace.clone();
     let target = rig.lab.node("m-2").expect("node").addresses.ipv4;
@@ -38,7 +40,7 @@ fn ping_through(rig: &mut Rig, event: Event) -> (u64, u64) {
                     .expect("ping");
                 let text = BufReader::new(ping.stdout.take().expect("piped"));
                 for line in text.lines().map_while(Result::ok) {
-                    // It says first what it does.
+                    // The first line of output shows that ping has started.
                     let _ = begun.send(());
                     if let Some((sent, rest)) = line.split_once(" packets transmitted, ") {
                         let answered = rest.split(' ').next().unwrap_or_default();
@@ -64,19 +66,20 @@ fn reload_rules(rig: &mut Rig) {
     rig.run("m-1", &["nft", &rules]).expect("rules");
 }
 
-/// As `systemctl restart` of a firewall does: all rules go, and then its own come.
+/// Simulates `systemctl restart` of a firewall service, which flushes the ruleset and then loads
+/// its own rules.
 fn restart_firewall(rig: &mut Rig) {
     run(rig, "nft flush ruleset");
     rig.run("m-1", &["nft", OWN_RULES]).expect("rules");
 }
 
-/// What systemd-networkd removes when it starts, with its defaults.
+/// Removes the routing rules and routes that systemd-networkd deletes by default when it starts.
 fn apply_netplan(rig: &mut Rig) {
     run(rig, "ip rule delete proto 179");
     run(rig, "ip rule delete proto 179");
     run(rig, "ip rule delete proto 179");
     for table in ["7848", "7850", "7851"] {
-        // One of them is not in use.
+        // Ignore errors, because one of these routing tables is not in use.
         let _ = rig.run("m-1", &["ip", "route", "flush", "table", table]);
     }
 }
@@ -100,14 +103,16 @@ fn change_uplink(rig: &mut Rig) {
     run(rig, &format!("ip route replace {}", routes.trim()));
 }
 
-/// The member ends in good order, and the firewall is restarted while it is away.
+/// Stops the member gracefully, restarts the host firewall while the member is down, and starts the
+/// member again.
 fn restart_member(rig: &mut Rig) {
     node_control::kill(&rig.lab, "m-1", false).expect("its end");
     restart_firewall(rig);
     rig.heal("m-1").expect("registered");
 }
 
-/// Starts in vain: with the wrong interface, without its file, and without the capability.
+/// Makes the member fail to start three times: with a wrong interface, with a missing configuration
+/// file, and without `CAP_NET_ADMIN`. Then starts it normally.
 fn start_in_vain(rig: &mut Rig) {
     node_control::kill(&rig.lab, "m-1", false).expect("its end");
     let node = rig.lab.node("m-1").expect("node").clone();
@@ -170,7 +175,7 @@ fn nothing_goes_in_clear_while_others_change_firewall_and_network_of_a_member() 
         "all of it works again"
     );
 
-    // Without keys, too.
+    // Repeat the restarts while the member has no keys.
     rig.kill_key_servers().expect("kill");
     rig.kill("m-1").expect("kill");
     rig.start_until("m-1", "the member to be closed", |status| {

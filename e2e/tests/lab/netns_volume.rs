@@ -1,11 +1,12 @@
-//! Keys that end by volume: whichever of time and kilobytes comes first.
+//! Tests volume-based key lifetimes. A key expires by time or by kilobytes, whichever limit is
+//! reached first.
 
 use std::time::{Duration, Instant};
 
 use e2e::rig::{Rig, example};
 
 const LIFETIME: Duration = Duration::from_secs(600);
-/// Time enough for the volume below, and less than the lifetime.
+/// A timeout that is long enough to reach the volume limit, but shorter than the key lifetime.
 const LIMIT: Duration = Duration::from_secs(120);
 
 // GET VPN row 129
@@ -22,11 +23,12 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
     let limited = limited.replace("  rekey:\n", "  rekey:\n    leadTimeSeconds: 30\n");
     let rig = Rig::up_text(&limited, "volume", Some(4)).expect("lab");
     let watch = rig.watch().expect("capture");
-    // Two members that send next to nothing.
+    // These two members stay far below the volume limit.
     let quiet = rig.traffic("m-3", "m-4", 50).expect("traffic");
     let before = rig.active_spi("m-3").expect("status");
     assert!(before.is_some());
-    // So a key lasts eleven seconds: by then there is a next one, also when the key servers elect a primary first.
+    // At this rate a key lasts eleven seconds, which is enough to stage the next key even if an
+    // election comes first.
     let loud = rig.traffic("m-1", "m-2", 1_000).expect("traffic");
     let changed = Rig::wait_for("a key before its time", LIMIT, || {
         Ok((rig.active_spi("m-3")? != before).then(Instant::now))
@@ -34,7 +36,7 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
     .expect("another key by volume");
     let elapsed = changed - begin;
     assert!(elapsed < LIFETIME - Duration::from_secs(5), "{elapsed:?}");
-    // And once more, with the key that was staged for the first one.
+    // The replacement key must expire by volume too.
     let second = rig.active_spi("m-3").expect("status");
     Rig::wait_for("one more", LIMIT, || {
         Ok((rig.active_spi("m-3")? != second).then_some(()))

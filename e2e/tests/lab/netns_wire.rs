@@ -1,4 +1,4 @@
-//! Who talks to whom, in which exchanges and on which ports: what a capture shows beside encrypted traffic.
+//! Checks the control traffic in packet captures: its endpoints, exchange types and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,13 +11,14 @@ use e2e::traffic::Traffic;
 use e2e::wire::Seen;
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// Exchange types (RFC 7296 §3.1, RFC 9242, RFC 9838 §9) and that of our acknowledgement.
+/// Exchange types of a registration: IKE_SA_INIT, IKE_INTERMEDIATE, INFORMATIONAL and GSA_AUTH
+/// (RFC 7296 §3.1, RFC 9242, RFC 9838 §9).
 const REGISTRATION: [u8; 4] = [34, 43, 37, 39];
 const REKEY: u8 = 41;
 const ACKNOWLEDGEMENT: u8 = 240;
-/// Our exchange for the group's pseudotime.
+/// getvpn's private exchange type for querying the group's pseudotime.
 const PSEUDOTIME: u8 = 241;
-/// TCP port on which key servers cooperate.
+/// TCP port for Raft traffic between key servers.
 const COOPERATION: u16 = 9443;
 
 fn addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
@@ -47,7 +48,7 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     let seen = recording.finish().expect("capture");
     let (members, key_servers) = (addresses(&rig, true), addresses(&rig, false));
 
-    // Every one of the 20 flows is ESP from end to end, and nobody received what was for another one.
+    // All 20 flows are end-to-end ESP, and each member received only the packets addressed to it.
     let esp: Vec<&Seen> = seen.iter().filter(|packet| packet.esp).collect();
     let flows: BTreeSet<_> = esp
         .iter()
@@ -64,7 +65,8 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
         assert_eq!(packets["received"], count(&|packet| packet.destination));
     }
 
-    // Key exchange has a key server at one end, and is registration, rekey or acknowledgement; on port 848 at both.
+    // Every IKE packet has a key server at one end, uses port 848 at both ends, and has a known
+    // exchange type.
     let mut kinds: BTreeMap<u8, u32> = BTreeMap::new();
     for packet in seen.iter().filter(|packet| packet.exchange.is_some()) {
         let ends = [packet.source, packet.destination];
@@ -90,7 +92,7 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
         "between members there is nothing but ESP"
     );
 
-    // All rekeys come from one key server, the primary. After an election that is another one.
+    // Only the primary sends rekeys, so each election can add at most one sender.
     let senders: BTreeSet<IpAddr> = seen
         .iter()
         .filter(|packet| packet.exchange == Some(REKEY))
@@ -103,7 +105,8 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
         "{elections} elections: {senders:?}"
     );
 
-    // Pseudotime is the same at both ends: what a member says lies between what the primary says before and after.
+    // A member's pseudotime lies between two readings from the primary, with a tolerance of one
+    // second.
     let pseudotime = || rig.primary().expect("primary").1.pseudotime_ms;
     let before = pseudotime();
     let told = rig.member("m-5").expect("status")["groups"][0]["pseudotimeMilliseconds"]
@@ -135,7 +138,7 @@ fn only_rekeys_and_streams_are_multicast() {
     assert!(!rekeys.is_empty());
     let group = IpAddr::V4(Ipv4Addr::new(239, 192, 0, 1));
     assert!(rekeys.iter().all(|packet| packet.destination == group));
-    // The member that came back was registered by unicast.
+    // The restarted member registered by unicast.
     let registration = seen.iter().filter(|packet| {
         packet
             .exchange
@@ -147,7 +150,7 @@ fn only_rekeys_and_streams_are_multicast() {
         count += 1;
     }
     assert!(count >= 4, "{count}");
-    // So is everything that key servers say to each other.
+    // Raft traffic between the key servers is unicast too.
     let between: Vec<&Seen> = seen
         .iter()
         .filter(|packet| key_servers.contains(&packet.source) && packet.tcp_octets > 0)
@@ -219,7 +222,7 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
     let mut rig = Rig::up(&example("quickstart.yaml"), "wirenat", Some(2)).expect("lab");
     let member = rig.lab.node("m-1").expect("node").addresses;
     let outside = "198.18.0.7";
-    // The core answers for the translator's outer address: key servers route everything to it.
+    // Assign the NAT's public address to the core, which is the key servers' default gateway.
     rig.run(
         "core",
         &[
@@ -240,7 +243,7 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
     rig.kill("m-1").expect("kill");
     let recording = rig.record().expect("capture");
     rig.heal("m-1").expect("heal");
-    // The key server that answers may hear a moment later of a registration at another one.
+    // The queried key server may lag behind the key server that handled the registration, so poll.
     Rig::wait_for("the member at its outer address", LIMIT, || {
         let rows = rig.member_rows()?;
         let mut own = rows.iter().filter(|row| row.identity.contains("m-1."));
@@ -301,7 +304,8 @@ fn members_begin_with_the_first_key_server_whichever_is_primary() {
         let recording = rig.record().expect("capture");
         rig.heal(member).expect("registered");
         let seen = recording.finish().expect("capture");
-        // Where it is registered in the end is another question: a busy key server is passed over.
+        // Check only the first request, because the member may fail over if that key server is
+        // busy.
         let own = IpAddr::V4(rig.lab.node(member).expect("node").addresses.ipv4);
         let mut asked = seen
             .iter()
@@ -316,15 +320,16 @@ fn members_begin_with_the_first_key_server_whichever_is_primary() {
 #[ignore = "needs root"]
 fn in_an_idle_group_the_primary_speaks_and_the_others_only_answer() {
     let rig = Rig::up(&example("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
-    // When the machine pauses, the others miss the primary and ask each other: such seconds are no idle ones.
+    // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
     Rig::wait_for("idle seconds", LIMIT, || only_the_primary_speaks(&rig))
         .expect("only one speaks");
 }
 
-/// Watches the key servers for some seconds, and says what was wrong.
+/// Captures Raft traffic for three seconds. Fails unless the primary sends all requests and
+/// contacts each secondary at least five times.
 fn only_the_primary_speaks(rig: &Rig) -> anyhow::Result<Option<()>> {
     let recording = rig.record()?;
-    // That nothing else happens has no event to wait for.
+    // A fixed sleep is needed here, because the test checks for the absence of traffic.
     std::thread::sleep(Duration::from_secs(3));
     let seen = recording.finish()?;
     let (primary, _) = rig.primary()?;

@@ -1,4 +1,5 @@
-//! Key servers and members start on the data and the configuration files that each release wrote.
+//! Checks that key servers and members start with the data and configuration files that each
+//! release wrote.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +13,7 @@ use testbed::state::Lab;
 
 const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
-/// Returns the groups in the form of `groups.json`.
+/// Returns the groups of the key server `server` in the format of `groups.json`.
 fn groups(rig: &Rig, server: &str) -> anyhow::Result<Value> {
     let admin = Admin::new(rig.lab.lab_name())?;
     let mut groups = Vec::new();
@@ -36,7 +37,7 @@ fn groups(rig: &Rig, server: &str) -> anyhow::Result<Value> {
 fn the_data_and_configuration_files_of_every_release_open_whole() {
     for release in releases().expect("releases") {
         println!("{}", release.display());
-        // The new lab supplies the network, and certificates that have not expired.
+        // Start a new lab to get a network and unexpired certificates.
         let mut rig = Rig::up(&example("quickstart.yaml"), "stored", Some(2)).expect("lab");
         rig.kill_key_servers().expect("killed");
         let directory = rig.lab.lab_name().directory();

@@ -1,5 +1,7 @@
-//! The lab of a user who is not root. Root prepares the test: it switches to that user, and supplies a `/dev/net/tun` of its
-//! own so that the machine's keeps its mode.
+//! Tests the lab as an unprivileged user.
+//!
+//! The tests need root to switch to that user and to mount a private `/dev/net/tun`, so that the
+//! host's device keeps its mode.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,7 +15,8 @@ use crate::support::programs::{program, run};
 
 const USER: u32 = 65_534;
 
-/// A directory of the user with the programs, which may otherwise be where only root can read them.
+/// The user's working directory. It contains copies of the binaries, because the originals may be
+/// readable only by root.
 struct Home {
     directory: TempDir,
     tun_mode: &'static str,
@@ -37,7 +40,7 @@ impl Home {
         }
     }
 
-    /// Runs a shell command as the user, with a user's PATH.
+    /// Runs a shell command as the unprivileged user, with no `sbin` directories on the PATH.
     fn run(&self, line: &str) -> (i32, String) {
         let (home, mode) = (self.directory.path(), self.tun_mode);
         let script = format!(
@@ -80,7 +83,7 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
     let link = lab("exec m-1 -- ip link show getvpn0");
     assert!(link.contains("qlen 4096"), "{link}");
 
-    // The FAQ states the MTU.
+    // Check that the MTU matches the value in the FAQ.
     let faq = include_str!("../../../docs/faq.md");
     assert!(
         faq.contains("1426 for IPv4") && link.contains("mtu 1426"),
@@ -107,7 +110,7 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
 fn a_user_is_told_what_to_do_without_the_tun_device_or_user_namespaces() {
     let home = Home::new("600");
     let up = "kubectl-getvpn lab up -f lab.yaml";
-    // The limit holds only inside of the test's own user namespace.
+    // This `max_user_namespaces` limit applies only inside the test's own user namespace.
     let without_namespaces = format!(
         "unshare --map-user={USER} --keep-caps sh -c 'echo 0 >/proc/sys/user/max_user_namespaces && {up}'"
     );

@@ -1,4 +1,5 @@
-//! The generated references still have every name that those of a release had.
+//! Checks that the generated reference pages and CRDs still contain every name that an earlier
+//! release had.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use e2e::compatibility::Interface;
 use serde_json::Value;
 
-/// Reference pages, and what the first column of their tables holds.
+/// Reference pages, each with the kind of name that the first column of its tables lists.
 const PAGES: [(&str, &str); 7] = [
     ("helm-values.md", "chart value"),
     ("metrics.md", "metric"),
@@ -17,7 +18,8 @@ const PAGES: [(&str, &str); 7] = [
     ("cli-operator.md", "option"),
 ];
 
-/// Returns this repository, or the sources of the release that is being recorded.
+/// Returns the root of this repository, or of the release sources in `GETVPN_RELEASE_SOURCES` when
+/// a release is being recorded.
 fn sources() -> PathBuf {
     std::env::var_os("GETVPN_RELEASE_SOURCES").map_or_else(
         || Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
@@ -25,7 +27,8 @@ fn sources() -> PathBuf {
     )
 }
 
-/// Adds the names in the first column of a page's tables, with the heading above them.
+/// Adds the names in the first column of a page's tables to `interface`, prefixed with their
+/// section heading.
 fn add_names(interface: &mut Interface, kind: &str, page: &str) {
     let mut heading = "";
     for line in page.lines() {

@@ -1,4 +1,5 @@
-//! Holds `docs/protocol/conformance.md` to the sources: named tests exist, and its counts are right.
+//! Checks `docs/protocol/conformance.md` against the sources: the tests that it names must exist,
+//! and its totals must be correct.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +16,8 @@ fn page() -> String {
     read(PAGE).expect("the page of this repository")
 }
 
-/// The rows of the section under this heading of the second level, as their cells, without heads and rulers.
+/// Returns the cells of each table row under the level-two `heading`, without header and separator
+/// rows.
 fn rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
     let mut inside = false;
     let mut table = Vec::new();
@@ -37,7 +39,7 @@ fn rows<'page>(page: &'page str, heading: &str) -> Vec<Vec<&'page str>> {
     table
 }
 
-/// The tests a last cell names, as file and function; empty when it says "not yet".
+/// Parses a "Shown by" cell into `(file, function)` pairs. Returns an empty list for "not yet".
 fn tests(cell: &str) -> Vec<(&str, &str)> {
     if cell == "not yet" {
         return Vec::new();
@@ -52,8 +54,8 @@ fn tests(cell: &str) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// Whether `source` has a test function of this name: `fn name(` with `#[test]` or that of Tokio among the lines right
-/// above it.
+/// Returns whether `source` defines a function `name` with a `#[test]` or `#[tokio::test]`
+/// attribute.
 fn has_test(source: &str, name: &str) -> bool {
     let declaration = format!("fn {name}(");
     let lines: Vec<&str> = source.lines().map(str::trim).collect();

@@ -1,4 +1,4 @@
-//! What the documentation says exists: links, pages, resources, commands and figures.
+//! Checks that the links, pages, resources, commands and metrics in the documentation are valid.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ fn root() -> PathBuf {
         .expect("the repository")
 }
 
-/// Every page under version control, or about to be, with its text.
+/// Returns the path and text of every Markdown file that Git does not ignore.
 fn pages() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
         .current_dir(root())
@@ -42,7 +42,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     pages
 }
 
-/// A page as a reader knows it.
+/// Formats `path` relative to the repository root.
 fn short(path: &Path) -> String {
     path.strip_prefix(root())
         .unwrap_or(path)
@@ -50,7 +50,7 @@ fn short(path: &Path) -> String {
         .to_string()
 }
 
-/// Code blocks of a language, with the first line's number.
+/// Returns the fenced `language` code blocks, each with the number of its first line.
 fn blocks(text: &str, language: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let mut open: Option<(String, usize, String)> = None;
@@ -75,7 +75,7 @@ fn blocks(text: &str, language: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Text outside of code.
+/// Returns Markdown text without its code blocks and inline code.
 fn prose(text: &str) -> String {
     let mut inside = false;
     let mut prose = String::new();
@@ -87,7 +87,7 @@ fn prose(text: &str) -> String {
             prose.push('\n');
         }
     }
-    // Parts between single backquotes are code too.
+    // Remove inline code spans too.
     prose.split('`').step_by(2).collect::<Vec<_>>().join("`")
 }
 
@@ -100,7 +100,7 @@ fn links(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Names of headings as web pages have them.
+/// Returns the HTML anchors that are generated from a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| line.starts_with('#'))
@@ -166,7 +166,7 @@ fn every_page_of_the_book_is_in_its_list() {
     }
 }
 
-/// What CONTRIBUTING asks authors to say in other words, as far as that does not depend on the sentence.
+/// Returns the phrases that the "Words" table in CONTRIBUTING.md bans regardless of context.
 fn private_words() -> Vec<String> {
     let page = fs::read_to_string(root().join("CONTRIBUTING.md")).expect("the rules");
     let (_, list) = page.split_once("\n## Words\n").expect("the list");
@@ -181,7 +181,8 @@ fn private_words() -> Vec<String> {
     words
 }
 
-/// Texts in quotation marks of the programs' sources, for their logs: everything else that they say is in a page.
+/// Returns the string literals of each source file. This covers log messages, the only output that
+/// no documentation page contains.
 fn said() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
         .current_dir(root())
@@ -230,7 +231,7 @@ fn resources_in_pages_are_valid() {
     assert!(seen >= 5, "{seen} resources");
 }
 
-/// Our programs by the words that begin their command lines.
+/// Returns the clap definition of each getvpn binary, with the command prefix that invokes it.
 fn programs() -> Vec<(&'static str, Command)> {
     vec![
         ("kubectl getvpn", kubectl_getvpn::cli::Arguments::command()),
@@ -241,7 +242,8 @@ fn programs() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// The arguments of our programs in a line of a shell.
+/// Finds the invocations of getvpn binaries in a shell line. Returns the clap definition and
+/// arguments of each invocation.
 fn commands(line: &str) -> Vec<(Command, Vec<String>)> {
     let mut found = Vec::new();
     let line = line.split(" #").next().unwrap_or_default();
@@ -307,7 +309,7 @@ fn figures_in_pages_are_published() {
     for (path, text) in pages() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         for word in words.filter(|word| word.starts_with("getvpn_")) {
-            // A table of nftables is named so too.
+            // Skip nftables table names, which share the `getvpn_` prefix.
             let table = word == "getvpn_" || word.ends_with("_services");
             if !table && !published.contains(word) {
                 unknown.push(format!("{}: {word}", short(&path)));
@@ -317,7 +319,8 @@ fn figures_in_pages_are_published() {
     assert_eq!(unknown, Vec::<String>::new());
 }
 
-/// What people who know GET VPN look for: the notifications of CISCO-GDOI-MIB, and log messages by family.
+/// Names that Cisco GET VPN users search for: CISCO-GDOI-MIB notifications and syslog message
+/// mnemonics.
 const KNOWN_EVENTS: &[&str] = &[
     "cgmGdoiKeyServerNewRegistration",
     "cgmGdoiKeyServerRegistrationComplete",
@@ -417,7 +420,7 @@ fn events_and_conditions_that_messages_name_exist() {
         .chain(operator::messages::ALL);
     for message in all {
         for word in message.kubernetes.split('`').skip(1).step_by(2) {
-            // Fields of a status are written as paths.
+            // Skip status fields, which are written as paths that start with `status.`.
             assert!(
                 word.starts_with("status.") || known.contains(word),
                 "{}: {word}",

@@ -1,4 +1,5 @@
-//! Pages say what is so, and files mean what is in them.
+//! Checks that the documentation matches the code, and that input files parse the same in every
+//! encoding.
 
 mod compatibility;
 mod conformance_page;

@@ -1,4 +1,5 @@
-//! Files mean the same however people save them.
+//! Checks that input files parse the same regardless of encoding, line endings, and YAML or JSON
+//! syntax.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use testbed::provision::certificates::{Authority, Subject};
 use testbed::resources::Resources;
 
-/// The octets of a text in each encoding that programs save.
+/// Returns `text` in each encoding that editors commonly use, with the encoding's name.
 fn saved(text: &str) -> [(&'static str, Vec<u8>); 6] {
     let marked = format!("\u{feff}{text}");
     let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
@@ -22,7 +23,8 @@ fn saved(text: &str) -> [(&'static str, Vec<u8>); 6] {
     ]
 }
 
-/// A text with the line ends of other systems, with white space behind lines, and without an end of the last line.
+/// Returns `text` with LF, CRLF and CR line endings, and with trailing whitespace but no final
+/// newline.
 fn typed(text: &str) -> [(&'static str, String); 4] {
     [
         ("LF", text.to_owned()),
@@ -32,7 +34,7 @@ fn typed(text: &str) -> [(&'static str, String); 4] {
     ]
 }
 
-/// YAML as programs write it: several documents become a list.
+/// Converts YAML to JSON. Multiple documents become a Kubernetes `List`.
 fn as_json(yaml: &str) -> String {
     let mut documents: Vec<Value> = serde_saphyr::from_multiple(yaml).expect("YAML");
     let value = match documents.len() {
@@ -42,10 +44,12 @@ fn as_json(yaml: &str) -> String {
     format!("{value:#}")
 }
 
-/// What a program reads in its files, or why it refuses them.
+/// A function that loads a file and returns a description of the parsed content, or an error
+/// message.
 type Read = fn(&Path) -> Result<String, String>;
 
-/// A file, and who reads it: by way of the second one, when that names the first.
+/// A file under test and its loader. `entry_file` is passed to the loader: either `file` itself or
+/// a configuration that refers to it.
 struct Sample {
     file: PathBuf,
     read_by: PathBuf,
@@ -72,7 +76,7 @@ fn router(file: &Path) -> Result<String, String> {
 
 fn key_server(configuration: &Path) -> Result<String, String> {
     let said = keyserver::process::check(configuration).map_err(|error| error.to_string())?;
-    // How much room the disk has changes by itself.
+    // Skip the line about free disk space, which varies between runs.
     let lines = said.lines().filter(|line| !line.contains(" are free"));
     Ok(lines.collect())
 }
@@ -90,7 +94,7 @@ const ROUTER: &str = "! Köln\nhostname ks-1\ncrypto gdoi group WAN\n identity n
 const KEY_SERVER: &str = "# Köln\nname: ks-0\ndataDirectory: data\nsealingKeyFile: sealing.key\nidentity: { type: FQDN, value: ks.example }\nike: { addresses: [127.0.0.1] }\nauthentication:\n  preSharedKeysFile: psk.yaml\n  certificate: { chainFile: own.pem, keyFile: own.key, trustFile: ca.pem }\ncooperative:\n  listen: \"127.0.0.1:9443\"\n  tls: { certificateFile: own.pem, keyFile: own.key, trustFile: ca.pem }\n  initialMembers: [{ name: ks-0, address: \"127.0.0.1:9443\" }]\nadmin:\n  listen: \"127.0.0.1:9444\"\n  readers:\n  tls: { certificateFile: own.pem, keyFile: own.key, clientTrustFile: ca.pem }\n";
 const MEMBER: &str = "# Köln\nname: edge\ninterfaces: [eth0]\nidentity: { type: FQDN, value: edge.example }\nallowClear:\ngroups:\n- groupID: 7\n  keyServers: [\"127.0.0.1:848\"]\n  keyServerIdentities: [{ type: FQDN, value: ks.example }]\n  authentication: { preSharedKeyFile: psk.key }\n- groupID: 8\n  keyServers: [\"127.0.0.1:848\"]\n  keyServerIdentities: [{ type: FQDN, value: ks.example }]\n  authentication: { certificate: { chainFile: own.pem, keyFile: own.key, trustFile: ca.pem } }\n";
 
-/// Writes a file of each kind.
+/// Writes one sample of each kind of input file to `directory`.
 fn samples(home: &Path) -> Vec<Sample> {
     let authority = Authority::new("authority").expect("an authority");
     let names = ["ks-0", "ks.example", "edge.example"].map(str::to_owned);

@@ -1,4 +1,5 @@
-//! AES-CBC without a MAC: whoever decrypts must not act on anything before a hash or signature inside is verified.
+//! Unauthenticated AES-CBC. Callers must verify the hash or signature inside the plaintext before
+//! acting on it.
 
 use aws_lc_rs::cipher::{
     AES_128, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, EncryptionContext,
@@ -9,7 +10,7 @@ use aws_lc_rs::iv::FixedLength;
 use gikev2::Secret;
 use zeroize::Zeroizing;
 
-/// Octets of a block.
+/// AES block size in bytes.
 pub const BLOCK: usize = 16;
 
 /// An initialisation vector.
@@ -25,10 +26,10 @@ pub enum AesKeyLength {
 }
 
 impl AesKeyLength {
-    /// Both, by their bits.
+    /// Supported key lengths, each paired with its size in bits.
     pub const BY_BITS: &'static [(u16, Self)] = &[(128, Self::Aes128), (256, Self::Aes256)];
 
-    /// Its octets.
+    /// Returns the key length in bytes.
     pub fn octets(self) -> usize {
         match self {
             Self::Aes128 => 16,
@@ -37,16 +38,16 @@ impl AesKeyLength {
     }
 }
 
-/// A key of AES-CBC.
+/// An AES-CBC key.
 pub struct CbcKey(Secret);
 
 impl CbcKey {
-    /// Takes a key of 16 or 32 octets; `None` for other lengths.
+    /// Creates a key from 16 or 32 bytes. Returns `None` for any other length.
     pub fn new(key: &[u8]) -> Option<Self> {
         matches!(key.len(), 16 | 32).then(|| Self(Secret::from_slice(key)))
     }
 
-    /// The octets of the key.
+    /// Returns the raw key bytes.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -59,7 +60,8 @@ impl CbcKey {
         UnboundCipherKey::new(algorithm, self.as_bytes())
     }
 
-    /// Encrypts `plaintext` with zeros behind it up to the next block. `None` when the library fails.
+    /// Zero-pads `plaintext` to a multiple of the block size and encrypts it. Returns `None` if the
+    /// crypto library fails.
     pub fn encrypt(&self, iv: &Iv, plaintext: &[u8]) -> Option<Vec<u8>> {
         let length = plaintext.len().next_multiple_of(BLOCK);
         let mut octets = Zeroizing::new(Vec::with_capacity(length));
@@ -71,7 +73,8 @@ impl CbcKey {
         Some(std::mem::take(&mut *octets))
     }
 
-    /// Decrypts whole blocks; the padding is still there. `None` when there are none, or a part of one.
+    /// Decrypts `ciphertext` without removing the padding. Returns `None` if the ciphertext is
+    /// empty or not a multiple of the block size.
     pub fn decrypt(&self, iv: &Iv, ciphertext: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         if ciphertext.is_empty() || !ciphertext.len().is_multiple_of(BLOCK) {
             return None;
@@ -84,7 +87,7 @@ impl CbcKey {
     }
 }
 
-/// The last block of a ciphertext, which is the next IV of an exchange.
+/// Returns the last ciphertext block, which is the IV of the next message in the exchange.
 pub(crate) fn last_block(ciphertext: &[u8]) -> Option<Iv> {
     ciphertext.last_chunk::<BLOCK>().copied()
 }

@@ -1,10 +1,10 @@
-//! Hashes and HMAC with them.
+//! Hash functions and HMAC.
 
 use aws_lc_rs::digest::{self, Digest};
 use aws_lc_rs::hmac;
 use gikev2::Secret;
 
-/// A hash. SHA-1 is broken as a hash of what an attacker chooses, and not inside of HMAC.
+/// A hash algorithm. SHA-1 is not collision resistant, but remains safe in HMAC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum HashAlgorithm {
     /// SHA-1.
@@ -14,7 +14,7 @@ pub enum HashAlgorithm {
 }
 
 impl HashAlgorithm {
-    /// Octets of a hash.
+    /// Returns the digest length in bytes.
     pub fn length(self) -> usize {
         match self {
             Self::Sha1 => 20,
@@ -22,7 +22,7 @@ impl HashAlgorithm {
         }
     }
 
-    /// The hash of the parts in order.
+    /// Hashes the concatenation of `parts`.
     pub fn digest(self, parts: &[&[u8]]) -> Digest {
         let mut context = digest::Context::new(match self {
             Self::Sha1 => &digest::SHA1_FOR_LEGACY_USE_ONLY,
@@ -32,7 +32,7 @@ impl HashAlgorithm {
         context.finish()
     }
 
-    /// HMAC of the parts in order: `prf` of IKEv1.
+    /// Computes the HMAC of the concatenation of `parts`. This is the IKEv1 `prf`.
     pub fn hmac(self, key: &[u8], parts: &[&[u8]]) -> Secret {
         let algorithm = match self {
             Self::Sha1 => hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,

@@ -1,4 +1,5 @@
-//! The groups of phase 1: MODP-2048 and P-256. Public values have exactly the length of their group.
+//! Phase 1 Diffie-Hellman groups: MODP-2048 and P-256. Public values have a fixed length that
+//! depends on the group.
 
 use gikev2::crypto::key_exchange::{KeyExchangeError, PendingKeyExchange};
 use gikev2::wire::KeyExchangeMethod;
@@ -6,12 +7,12 @@ use gikev2::{Entropy, Secret};
 
 use super::modp::{self, PrivateValue};
 
-/// A Diffie-Hellman group. IKEv1 and IKEv2 number them alike.
+/// A Diffie-Hellman group. IKEv1 and IKEv2 use the same group numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyExchangeGroup {
-    /// Group 14, a prime of 2048 bits.
+    /// Group 14 (2048-bit MODP).
     Modp2048,
-    /// Group 19, the curve P-256.
+    /// Group 19 (NIST P-256).
     P256,
 }
 
@@ -24,7 +25,7 @@ impl KeyExchangeGroup {
     }
 }
 
-/// One end's half of a key exchange.
+/// The local ephemeral key pair of a Diffie-Hellman exchange.
 pub struct KeyExchange {
     private: Private,
     public: Vec<u8>,
@@ -36,10 +37,10 @@ enum Private {
 }
 
 impl KeyExchange {
-    /// Draws a private value.
+    /// Generates an ephemeral key pair.
     ///
     /// # Errors
-    /// [`KeyExchangeError::Entropy`] when the random source gives no valid one.
+    /// [`KeyExchangeError::Entropy`] if the entropy source yields no valid private key.
     pub fn new(
         group: KeyExchangeGroup,
         entropy: &mut dyn Entropy,
@@ -62,15 +63,16 @@ impl KeyExchange {
         })
     }
 
-    /// The value for our KE payload.
+    /// Returns the public value to send in the KE payload.
     pub fn public_value(&self) -> &[u8] {
         &self.public
     }
 
-    /// The shared secret.
+    /// Computes the shared secret from the peer's public value.
     ///
     /// # Errors
-    /// [`KeyExchangeError::Length`], [`KeyExchangeError::InvalidPublicValue`].
+    /// [`KeyExchangeError::Length`] or [`KeyExchangeError::InvalidPublicValue`] if `peer` is
+    /// invalid.
     pub fn finish(&self, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         match &self.private {
             Private::Curve(private) => private.finish(peer),

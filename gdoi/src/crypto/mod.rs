@@ -1,5 +1,8 @@
-//! Algorithms of IKEv1 and GDOI. What routers need and G-IKEv2 does without is here and nowhere else: SHA-1 inside of HMAC and
-//! of signatures, AES-CBC, MODP-2048, and RSA with PKCS #1 v1.5. Nothing weaker is offered or accepted.
+//! Cryptographic primitives for IKEv1 and GDOI.
+//!
+//! The legacy algorithms that routers require and G-IKEv2 does not use are confined to this module:
+//! SHA-1 (in HMAC and signatures), AES-CBC, MODP-2048 and RSA PKCS #1 v1.5. No weaker algorithm is
+//! offered or accepted.
 
 mod cbc;
 mod hash;

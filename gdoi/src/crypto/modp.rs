@@ -1,4 +1,4 @@
-//! Diffie-Hellman modulo the prime of 2048 bits (RFC 3526 §3), in constant time.
+//! Constant-time Diffie-Hellman in the 2048-bit MODP group (RFC 3526 §3).
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,8 @@ use crypto_bigint::{Odd, U256, U2048, Uint};
 use gikev2::{Entropy, Secret};
 use zeroize::{Zeroize, Zeroizing};
 
-/// Octets of a public value and of the shared secret: the length of the prime, with zeros in front.
+/// Length of the prime in bytes. Public values and the shared secret are left-padded with zeros to
+/// this length.
 pub(super) const LENGTH: usize = 256;
 
 const PRIME: Odd<U2048> = Odd::<U2048>::from_be_hex(concat!(
@@ -26,14 +27,15 @@ const GENERATOR: U2048 = U2048::from_u8(2);
 static MODULUS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
     LazyLock::new(|| FixedMontyParams::new_vartime(PRIME));
 
-/// A private value. 256 bits are more than twice the strength of the group, which RFC 3526 §8 puts at 110 to 160 bits.
+/// A 256-bit private exponent. An exponent should have twice as many bits as the strength of the
+/// group, which RFC 3526 §8 estimates at 110 to 160 bits.
 pub(super) struct PrivateValue(Zeroizing<U256>);
 
 impl PrivateValue {
     pub(super) fn new(entropy: &mut dyn Entropy) -> Self {
         let mut octets = Zeroizing::new([0; 32]);
         entropy.fill(octets.as_mut());
-        // Never so small that the public value is a power of two.
+        // Set the top bit. With a small exponent, the public value would be a plain power of two.
         octets[0] |= 0x80;
         Self(Zeroizing::new(U256::from_be_slice(octets.as_ref())))
     }
@@ -42,8 +44,9 @@ impl PrivateValue {
         power(&GENERATOR, &self.0).as_bytes().to_vec()
     }
 
-    /// The shared secret; `None` for a public value outside of 2 to p - 2, which would give it away. The prime is a safe one,
-    /// so no other value has a small order.
+    /// Computes the shared secret. Returns `None` if the peer's public value is outside `2..=p-2`,
+    /// which would make the secret predictable. Because p is a safe prime, no value in that range
+    /// has a small order.
     pub(super) fn agree(&self, peer: &[u8; LENGTH]) -> Option<Secret> {
         let peer = U2048::from_be_slice(peer);
         let greatest = PRIME.as_ref().wrapping_sub(&GENERATOR);
@@ -52,7 +55,7 @@ impl PrivateValue {
     }
 }
 
-/// `base` to the power of `exponent` modulo the prime.
+/// Computes `base` to the power of `exponent` modulo the prime.
 fn power<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
     let power = Zeroizing::new(FixedMontyForm::new(base, &MODULUS).pow(exponent));
     let power = Zeroizing::new(power.retrieve());
@@ -62,7 +65,8 @@ fn power<const LIMBS: usize>(base: &U2048, exponent: &Uint<LIMBS>) -> Secret {
     secret
 }
 
-/// As the two ends of a capture had it, with a private value as long as the prime.
+/// Performs modular exponentiation with a 2048-bit exponent, as used by the peers in the captured
+/// test vectors. `base` defaults to the generator.
 #[cfg(test)]
 pub(crate) fn known_power(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
     let base = base.map_or(GENERATOR, U2048::from_be_slice);

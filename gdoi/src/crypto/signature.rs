@@ -1,7 +1,8 @@
-//! Signatures of PUSH messages and of phase 1: RSA with PKCS #1 v1.5 (RFC 8017 §8.2).
+//! RSA PKCS #1 v1.5 signatures (RFC 8017 §8.2) for PUSH messages and phase 1.
 //!
-//! RFC 6407 means the hash to stand in a DigestInfo, as everywhere. Some implementations sign the bare hash. Which form is sent
-//! is a setting; either is accepted.
+//! RFC 6407 implies the standard encoding, which wraps the hash in a DigestInfo. Some
+//! implementations sign the bare hash instead. The encoding used for signing is configurable, and
+//! verification accepts both.
 
 use std::convert::Infallible;
 
@@ -14,28 +15,29 @@ use rsa::traits::PublicKeyParts;
 
 use super::hash::HashAlgorithm;
 
-/// Fewest bits of an RSA key.
+/// Minimum RSA modulus size in bits.
 const LEAST_BITS: usize = 2048;
 
-/// Most octets of a SubjectPublicKeyInfo: an RSA key of 8192 bits with room to spare.
+/// Maximum length of a SubjectPublicKeyInfo in bytes. This is more than enough for an 8192-bit RSA
+/// key.
 const MOST_OCTETS: usize = 2048;
 
-/// What is signed.
+/// Encoding of the hash inside an RSA signature.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Encoding {
-    /// The hash with its algorithm (RFC 8017 §9.2).
+    /// A DigestInfo, which holds the hash and its algorithm identifier (RFC 8017 §9.2).
     #[default]
     DigestInfo,
-    /// The hash alone, as in phase 1 of IKEv1.
+    /// The hash without a DigestInfo, as in IKEv1 phase 1.
     BareHash,
 }
 
-/// How PUSH messages are signed.
+/// Hash algorithm and digest encoding used to sign PUSH messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SignatureForm {
-    /// The hash. SHA-1 is for routers that have nothing else.
+    /// Hash algorithm. SHA-1 is intended for routers that support nothing else.
     pub hash: HashAlgorithm,
-    /// What is signed.
+    /// Encoding of the hash inside the signature.
     pub encoding: Encoding,
 }
 
@@ -49,7 +51,8 @@ impl Default for SignatureForm {
 }
 
 impl SignatureForm {
-    /// What goes into the signature, apart from the hash.
+    /// Returns the PKCS #1 v1.5 padding scheme, including the DigestInfo prefix if the encoding has
+    /// one.
     fn padding(self) -> Pkcs1v15Sign {
         let prefix: &[u8] = match (self.encoding, self.hash) {
             (Encoding::BareHash, _) => &[],
@@ -63,7 +66,7 @@ impl SignatureForm {
     }
 }
 
-/// DER of a DigestInfo up to the hash (RFC 8017 §9.2, note 1).
+/// DER-encoded DigestInfo prefix that precedes the hash (RFC 8017 §9.2, note 1).
 const SHA1_PREFIX: [u8; 15] = [
     0x30, 0x21, 0x30, 0x09, 0x06, 0x05, 0x2b, 0x0e, 0x03, 0x02, 0x1a, 0x05, 0x00, 0x04, 0x14,
 ];
@@ -72,16 +75,16 @@ const SHA256_PREFIX: [u8; 19] = [
     0x00, 0x04, 0x20,
 ];
 
-/// Why a key cannot be used, or did not sign.
+/// An error from loading an RSA key or signing with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    /// The key is not an RSA key in DER.
+    /// The key is not a DER-encoded RSA key.
     #[error("a key that signs for GDOI must be an RSA key in DER")]
     Key,
     /// The key is too short.
     #[error("the RSA key has {bits} bits, at least {LEAST_BITS} are needed")]
     WeakKey {
-        /// Bits of the modulus.
+        /// Modulus size in bits.
         bits: usize,
     },
     /// The cryptographic library could not sign.
@@ -89,7 +92,7 @@ pub enum SignatureError {
     Signing,
 }
 
-/// A private key that signs in one form.
+/// An RSA private key and the signature format it produces.
 pub struct SigningKey {
     key: rsa::PrivateKey,
     form: SignatureForm,
@@ -97,10 +100,10 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    /// Takes an RSA key in PKCS #8 or PKCS #1, DER.
+    /// Parses a DER-encoded RSA private key in PKCS #8 or PKCS #1 format.
     ///
     /// # Errors
-    /// [`SignatureError::Key`], [`SignatureError::WeakKey`].
+    /// [`SignatureError::InvalidKey`] or [`SignatureError::WeakKey`].
     pub fn from_der(der: &[u8], form: SignatureForm) -> Result<Self, SignatureError> {
         let key = rsa::PrivateKey::from_pkcs8_der(der)
             .or_else(|_| rsa::PrivateKey::from_pkcs1_der(der).map_err(drop))
@@ -111,23 +114,23 @@ impl SigningKey {
         Ok(Self { key, form, spki })
     }
 
-    /// How it signs.
+    /// Returns the signature format of this key.
     pub fn form(&self) -> SignatureForm {
         self.form
     }
 
-    /// Octets of a signature.
+    /// Returns the signature length in bytes.
     pub fn signature_length(&self) -> usize {
         self.key.size()
     }
 
-    /// DER SubjectPublicKeyInfo of the public key.
+    /// Returns the public key as a DER-encoded SubjectPublicKeyInfo.
     pub fn public_key_spki(&self) -> &[u8] {
         &self.spki
     }
 
-    /// Signs the parts in order. The same parts always give the same signature; `entropy` hides the private key from whoever
-    /// measures the time.
+    /// Signs the concatenation of `parts`. Signatures are deterministic; `entropy` is used only for
+    /// blinding against timing attacks.
     ///
     /// # Errors
     /// [`SignatureError::Signing`].
@@ -142,7 +145,8 @@ impl SigningKey {
             .map_err(|_| SignatureError::Signing)
     }
 
-    /// Signs HASH_I or HASH_R as it is, whatever the form (RFC 2409 §5.1).
+    /// Signs HASH_I or HASH_R without a DigestInfo, regardless of the configured format
+    /// (RFC 2409 §5.1).
     pub(crate) fn sign_proof(
         &self,
         proof: &[u8],
@@ -161,7 +165,7 @@ fn unprefixed() -> Pkcs1v15Sign {
     }
 }
 
-/// The caller's entropy as the crate `rsa` takes it.
+/// Adapter from the caller's entropy source to the RNG traits of the `rsa` crate.
 struct Random<'a>(&'a mut dyn Entropy);
 
 impl TryRng for Random<'_> {
@@ -195,15 +199,15 @@ fn check_length(octets: usize) -> Result<(), SignatureError> {
     Ok(())
 }
 
-/// A public key that verifies signatures of either encoding.
+/// An RSA public key. Verification accepts both DigestInfo and bare-hash signatures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifyingKey(rsa::PublicKey);
 
 impl VerifyingKey {
-    /// Reads a DER SubjectPublicKeyInfo.
+    /// Parses a DER-encoded SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`SignatureError::Key`], [`SignatureError::WeakKey`].
+    /// [`SignatureError::InvalidKey`] or [`SignatureError::WeakKey`].
     pub fn from_spki(der: &[u8]) -> Result<Self, SignatureError> {
         if der.len() > MOST_OCTETS {
             return Err(SignatureError::Key);
@@ -213,12 +217,12 @@ impl VerifyingKey {
         Ok(Self(key))
     }
 
-    /// Whether `signature` is one over HASH_I or HASH_R.
+    /// Returns whether `signature` is a valid signature over HASH_I or HASH_R.
     pub(crate) fn verifies_proof(&self, proof: &[u8], signature: &[u8]) -> bool {
         self.0.verify(unprefixed(), proof, signature).is_ok()
     }
 
-    /// Whether `signature` is one over the parts in order.
+    /// Returns whether `signature` is valid for the concatenation of `parts`.
     pub fn verifies(&self, hash: HashAlgorithm, parts: &[&[u8]], signature: &[u8]) -> bool {
         let digest = hash.digest(parts);
         [Encoding::DigestInfo, Encoding::BareHash]

@@ -1,4 +1,4 @@
-//! How a member's end is set up.
+//! Initiator configuration.
 
 use gikev2::Secret;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
@@ -8,33 +8,37 @@ use crate::phase1::{Credentials, Method, Proposal};
 
 /// Configuration of an [`super::Initiator`].
 pub struct Config {
-    /// The key shared with the key server, which finds it by our address. Not used when there is a `certificate`.
+    /// Pre-shared key, which the key server looks up by the member's address. Ignored if
+    /// `certificate` is set.
     pub pre_shared_key: Secret,
-    /// Who we are; `None` is our address, which is what routers say. A `certificate` brings its own.
+    /// Local IKE identity. Defaults to the local IP address, as on routers. If `certificate` is
+    /// set, its identity is used instead.
     pub identity: Option<Identification>,
-    /// Who the key server may say it is, besides its address.
+    /// Identities accepted from the key server in addition to its IP address.
     pub key_server_identities: Vec<Identification>,
-    /// The group: a number ([`Identification::group`]) or an address.
+    /// Group to register with, identified by a number ([`Identification::group`]) or an address.
     pub group: Identification,
-    /// What to offer for phase 1, the preferred one first.
+    /// Phase 1 proposals to offer, in order of preference.
     pub proposals: Vec<Proposal>,
-    /// Seconds for which phase 1 is offered.
+    /// Proposed lifetime of the phase 1 SA, in seconds.
     pub lifetime_seconds: u32,
-    /// Repetition of messages.
+    /// Retransmission policy for requests.
     pub retransmission: RetransmissionPolicy,
-    /// Both ends prove themselves by certificates.
+    /// Certificate credentials. If set, both peers authenticate with certificates.
     pub certificate: Option<Credentials>,
-    /// The wall clock in seconds, by which the key server's certificate must be valid.
+    /// Current Unix time in seconds, used to check the validity period of the key server's
+    /// certificate.
     pub unix_time: u64,
-    /// Our port for what follows when a NAT is found (RFC 3947): 4500. `None` looks for no NAT.
+    /// Local port to switch to when a NAT is detected (RFC 3947), normally 4500. `None` disables
+    /// NAT detection.
     ///
-    /// The owner must receive on it, and keep the NAT's mapping open for rekeys by unicast; see
+    /// The caller must listen on this port and keep the NAT mapping alive for unicast rekeys; see
     /// [`super::Initiator::is_behind_nat`].
     pub nat_traversal_port: Option<u16>,
 }
 
 impl Config {
-    /// A configuration with defaults for identities, algorithms and times.
+    /// Creates a pre-shared key configuration with default identities, algorithms and timers.
     pub fn new(pre_shared_key: Secret, group: Identification) -> Self {
         Self {
             pre_shared_key,
@@ -50,7 +54,8 @@ impl Config {
         }
     }
 
-    /// The same with a certificate, at `unix_time` (seconds).
+    /// Creates a default configuration for certificate authentication. `unix_time` is the current
+    /// time in seconds.
     pub fn with_certificate(
         certificate: Credentials,
         unix_time: u64,

@@ -1,53 +1,58 @@
-//! What the initiator tells its owner.
+//! Events and errors reported by the initiator.
 
 use crate::phase1::ProofError;
 use crate::registration::Registration;
 use crate::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic, WireError};
 
-/// Something the owner of the initiator has to know or decide.
+/// An event that the initiator reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// The policy of the group. Answer with [`super::Initiator::accept`], or with [`super::Initiator::close`] when it cannot be
-    /// followed: the key server gives out keys only after that.
+    /// The key server sent the group policy. Call [`super::Initiator::accept`] to request the keys,
+    /// or [`super::Initiator::close`] if the policy cannot be applied. The key server sends keys
+    /// only after the policy is accepted.
     Policy(Box<GroupPolicy>),
-    /// The key server admitted us: install this. Phase 1 is still up.
+    /// The registration succeeded, and the caller should install the policy and keys. The phase 1
+    /// SA remains established.
     Registered(Box<Registration>),
-    /// The key server proved itself and refused the registration. Phase 1 is still up.
+    /// The authenticated key server rejected the registration. The phase 1 SA remains established.
     Refused(NotifyType),
-    /// The attempt ended without success. Nothing more will happen here.
+    /// The attempt failed and the initiator is closed.
     Failed(InitiatorError),
-    /// Phase 1 is over: the key server deleted it, or its lifetime ended. What was registered stays in force.
+    /// The phase 1 SA expired or was deleted by the key server. Completed registrations remain
+    /// valid.
     Deleted,
 }
 
-/// Why an attempt to register ended without success.
+/// Cause of a failed registration attempt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitiatorError {
-    /// The key server did not answer, however often we asked.
+    /// The key server did not respond after all retransmissions.
     #[error("no answer from the key server ({exchange}, message {message}){}{}", hint(*exchange, *message), said(*notified))]
     NoAnswer {
-        /// The exchange that stayed unanswered.
+        /// Exchange that timed out.
         exchange: ExchangeType,
-        /// Number of our message in it.
+        /// Number of the unanswered message within the exchange.
         message: u8,
-        /// What somebody notified us of meanwhile. Nothing proves who it was.
+        /// Unauthenticated error notification received while waiting, if any.
         notified: Option<NotifyType>,
     },
-    /// The key server's proof by certificate was refused.
+    /// Certificate authentication of the key server failed.
     #[error("the key server is not accepted: {0}")]
     KeyServerProof(ProofError),
-    /// The policy cannot be used. With it comes what it wants protected all the same.
+    /// The group policy is unusable. The second field lists the traffic that the policy requires to
+    /// be protected.
     #[error("the policy of the group cannot be used: {0}")]
     Policy(#[source] WireError, Vec<Traffic>),
-    /// The keys do not fit the policy, or cannot be read.
+    /// The keys are malformed or do not match the policy.
     #[error("the keys of the group cannot be used: {0}")]
     Keys(String),
-    /// Nothing can be sent as configured.
+    /// No request can be built from the configuration.
     #[error("the configuration cannot be used: {0}")]
     Configuration(&'static str),
 }
 
-/// Failures are met by silence, so the place where it began is all there is to go by.
+/// Returns the likely causes of a timeout. Key servers drop failed requests silently, so the only
+/// clue is which message got no response.
 fn hint(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {

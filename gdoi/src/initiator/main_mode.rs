@@ -1,4 +1,4 @@
-//! Main mode at the member (RFC 2409 §5.4): six messages, three of them ours.
+//! Initiator side of the six-message IKEv1 main mode exchange (RFC 2409 §5.4).
 
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gikev2::wire::{Identification, IkeSpi};
@@ -11,27 +11,27 @@ use crate::phase1::nat::{self, Discovery};
 use crate::phase1::{self, Method, NONCE_LENGTH, Phase1, ProofError, Proposal};
 use crate::wire::{Chain, Cookies, ExchangeType, Header, PayloadType, Phase1Offer, Writer};
 
-/// Which of our messages is on its way.
+/// Main mode state, named after the last message sent.
 pub(super) enum MainMode {
-    /// Message 1, with this offer.
+    /// Message 1 was sent. `offer` is the body of its SA payload.
     Proposing { offer: Vec<u8> },
-    /// Message 3.
+    /// Message 3 (KE and nonce) was sent.
     Exchanging(Box<Exchanging>),
-    /// Message 5.
+    /// Message 5 (identity and authentication) was sent.
     Proving(Box<Proving>),
 }
 
-/// What message 4 is read with.
+/// State needed to process main mode message 4.
 pub(super) struct Exchanging {
     offer: Vec<u8>,
     proposal: Proposal,
     key_exchange: KeyExchange,
     nonce: Vec<u8>,
-    /// Present when both ends traverse NAT.
+    /// NAT detection state. Present if both peers support NAT traversal.
     discovery: Option<Discovery>,
 }
 
-/// What message 6 is read with.
+/// State needed to process main mode message 6.
 pub(super) struct Proving {
     proposal: Proposal,
     keys: Keys,
@@ -42,7 +42,7 @@ pub(super) struct Proving {
 const EXCHANGE: ExchangeType = ExchangeType::MAIN_MODE;
 
 impl Initiator {
-    /// Sends message 1.
+    /// Sends main mode message 1, which carries the proposals.
     pub(super) fn open(&mut self, turn: &mut Turn<'_>) {
         if self.config.proposals.is_empty() {
             let error = InitiatorError::Configuration("no algorithms for phase 1");
@@ -77,7 +77,8 @@ impl Initiator {
         }
     }
 
-    /// Takes in message 2, 4 or 6, whichever is next. Repetitions of the others are passed over.
+    /// Processes the next expected main mode message (2, 4 or 6). Ignores retransmissions of
+    /// earlier messages.
     pub(super) fn handle_main_mode(
         &mut self,
         turn: &mut Turn<'_>,
@@ -119,7 +120,8 @@ impl Initiator {
         }
     }
 
-    /// Message 2: which of our transforms it is, and whether both ends traverse NAT.
+    /// Parses message 2. Returns the selected proposal and whether both peers support NAT
+    /// traversal.
     fn read_choice(&self, header: &Header, message: &[u8]) -> Option<(Proposal, bool)> {
         if header.cookies.responder == IkeSpi::ZERO {
             return None;
@@ -132,7 +134,7 @@ impl Initiator {
         Some((proposal, traverses))
     }
 
-    /// Sends message 3.
+    /// Sends main mode message 3, which carries the KE and nonce payloads.
     fn exchange(
         &mut self,
         turn: &mut Turn<'_>,
@@ -165,7 +167,7 @@ impl Initiator {
         self.send(turn, EXCHANGE, 3, message);
     }
 
-    /// Message 4: what follows from the key server's half.
+    /// Parses message 4, derives the phase 1 keys and performs NAT detection.
     fn read_exchange(
         &self,
         exchanging: &Exchanging,
@@ -201,7 +203,8 @@ impl Initiator {
         Some((proving, nat.unwrap_or_default()))
     }
 
-    /// Sends message 5; with a NAT on the way between the ports for that (RFC 3947 §4).
+    /// Sends main mode message 5. If a NAT was detected, switches to the NAT traversal ports first
+    /// (RFC 3947 §4).
     fn prove(&mut self, turn: &mut Turn<'_>, mut proving: Proving, nat: nat::Found) {
         self.nat = nat;
         if let Some(port) = self.config.nat_traversal_port
@@ -228,7 +231,8 @@ impl Initiator {
         self.send(turn, EXCHANGE, 5, message);
     }
 
-    /// Message 6: who the key server is, when it proves that and may be it.
+    /// Verifies message 6. Returns the key server's identity and the next IV if authentication
+    /// succeeds and the identity is an expected one.
     fn read_proof(
         &mut self,
         proving: &Proving,
@@ -243,7 +247,8 @@ impl Initiator {
         let Some(own) = &self.config.certificate else {
             let (identity, last) =
                 read_proof(keys, Role::Responder, exchanged, iv, header, message).ok()??;
-            // Behind a NAT it says an address that we do not know. The key is that of the one that we do.
+            // A key server behind a NAT identifies itself by a private address that the member does
+            // not know. Accept it, because the pre-shared key is bound to the configured address.
             let translated = self.nat.peer && identity.is_address();
             return (named(&identity) || translated).then_some((identity, last));
         };
@@ -251,7 +256,7 @@ impl Initiator {
         let payloads = opened.payloads().ok()?;
         let unix_time = self.config.unix_time;
         let proven = own.verify(keys, Role::Responder, exchanged, &payloads, unix_time);
-        // Members have certificates of the same authority.
+        // Check the identity as well, because members hold certificates from the same CA.
         let proven = proven.and_then(|(identity, _)| match named(&identity) {
             true => Ok(identity),
             false => Err(ProofError::Identity(identity)),

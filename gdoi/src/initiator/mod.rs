@@ -1,7 +1,7 @@
-//! The group member's end of a registration: one [`Initiator`] is one phase 1 association with one key server, and the
-//! GROUPKEY-PULLs over it (RFC 6407 §3).
+//! The group member side of a registration. An [`Initiator`] manages one phase 1 SA with one key
+//! server and the GROUPKEY-PULL exchanges on that SA (RFC 6407 §3).
 //!
-//! Whether to accept the policy, when to try again and with which key server is the owner's business.
+//! The caller decides whether to accept the policy, when to retry and which key server to use.
 
 mod config;
 mod event;
@@ -29,10 +29,10 @@ use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, Paylo
 use main_mode::MainMode;
 use pull::{Pull, Step};
 
-/// From here on notifications are no errors (RFC 2408 §3.14.1).
+/// Lowest status notify type. Smaller values are errors (RFC 2408 §3.14.1).
 const FIRST_STATUS: NotifyType = NotifyType(16_384);
 
-/// One attempt to register, and the phase 1 association that comes of it.
+/// State machine for one registration attempt and the resulting phase 1 SA.
 pub struct Initiator {
     config: Config,
     local: SocketAddr,
@@ -40,45 +40,47 @@ pub struct Initiator {
     cookies: Cookies,
     state: State,
     outstanding: Option<Asked>,
-    /// What an unauthenticated notification claimed. Good for an error message only.
+    /// Error type from an unauthenticated notification. Used only in error messages.
     notified: Option<NotifyType>,
     nat: nat::Found,
-    /// Why the last message 6 proved nothing. Another one may: the first can be forged.
+    /// Reason why the most recent message 6 failed authentication. That message may have been
+    /// forged, so the initiator keeps waiting for a valid one.
     refused_proof: Option<ProofError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
-/// Where an attempt stands.
+/// State of a registration attempt.
 enum State {
-    /// Main mode is under way.
+    /// Main mode is in progress.
     Opening(MainMode),
-    /// Phase 1 is up.
+    /// The phase 1 SA is established.
     Established(Box<Association>),
-    /// Nothing more happens.
+    /// The attempt has ended. This state is final.
     Closed,
 }
 
-/// Phase 1 after main mode.
+/// State of the initiator after main mode has completed.
 struct Association {
     phase1: Phase1,
-    /// What the key server chose.
+    /// Proposal selected by the key server.
     proposal: Proposal,
-    /// When its lifetime is over.
+    /// Expiry time of the phase 1 SA.
     end: Instant,
     pull: Option<Pull>,
 }
 
-/// The message that waits for its answer. Until then the same octets are repeated, at growing intervals.
+/// A request that awaits its response. It is retransmitted unchanged, with backoff.
 struct Asked {
     exchange: ExchangeType,
-    /// Its place in the exchange.
+    /// Message number within the exchange, starting at 1.
     number: u8,
     outstanding: Outstanding,
 }
 
 impl Initiator {
-    /// Starts a registration at `remote`; the first datagram is ready in [`Self::poll_transmit`].
+    /// Starts a registration with the key server at `remote`. Call [`Self::poll_transmit`] to get
+    /// the first datagram.
     pub fn new(
         config: Config,
         local: SocketAddr,
@@ -88,7 +90,7 @@ impl Initiator {
     ) -> Self {
         let mut cookie = [0; 8];
         entropy.fill(&mut cookie);
-        // Zero stands for a cookie that is not known yet.
+        // Make the cookie non-zero, because zero means "not yet known".
         cookie[0] |= 1;
         let mut initiator = Self {
             config,
@@ -115,7 +117,8 @@ impl Initiator {
         self.config.unix_time = unix_time;
     }
 
-    /// Takes a datagram in. One that is not from our key server, or not authentic, changes nothing.
+    /// Processes a received datagram. Ignores datagrams that are not from the key server or fail
+    /// authentication.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -142,7 +145,7 @@ impl Initiator {
         }
     }
 
-    /// Does what is due at `now`.
+    /// Handles the retransmission and SA expiry timers that are due at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.poll_timeout().is_none_or(|(due, _)| now < due) {
             return;
@@ -169,17 +172,17 @@ impl Initiator {
         self.fail(&mut Turn { now, entropy }, error);
     }
 
-    /// The next datagram to send.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next thing to tell the owner.
+    /// Returns the next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         match (&self.outstanding, &self.state) {
             (Some(asked), _) => Some((asked.outstanding.deadline(), "retransmission")),
@@ -188,28 +191,31 @@ impl Initiator {
         }
     }
 
-    /// Whether nothing more will happen: drop it once its events and datagrams are taken.
+    /// Returns whether the initiator has finished. A closed initiator can be dropped once its
+    /// events and datagrams are drained.
     pub fn is_closed(&self) -> bool {
         matches!(self.state, State::Closed)
     }
 
-    /// Why the key server's proof by certificate was refused, if it was.
+    /// Returns the error if certificate authentication of the key server failed.
     pub fn refused_proof(&self) -> Option<&ProofError> {
         self.refused_proof.as_ref()
     }
 
-    /// Whether a NAT was found in front of us. Rekeys by unicast then come only while the owner sends keep-alives between
-    /// [`Self::addresses`] (RFC 3948 §2.3).
+    /// Returns whether this member is behind a NAT. If so, unicast rekeys arrive only while the
+    /// caller sends NAT keepalives between [`Self::addresses`] (RFC 3948 §2.3).
     pub fn is_behind_nat(&self) -> bool {
         self.nat.ourselves
     }
 
-    /// Our address and the key server's. Their ports change when a NAT is found.
+    /// Returns the local address and the key server's address. Both ports change when a NAT is
+    /// detected.
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }
 
-    /// Deletes phase 1, telling the key server once. What was registered stays in force.
+    /// Deletes the phase 1 SA and sends a single Delete to the key server. Completed registrations
+    /// remain valid.
     pub fn close(&mut self, entropy: &mut dyn Entropy) {
         if let State::Established(association) = &mut self.state
             && let Ok(message) = association.phase1.delete(entropy)
@@ -244,13 +250,15 @@ impl Initiator {
         }
     }
 
-    /// Ends the attempt. The key server is told when phase 1 is up: it need not wait for us.
+    /// Aborts the attempt with `error`. If phase 1 is established, sends a Delete so that the key
+    /// server stops waiting.
     fn fail(&mut self, turn: &mut Turn<'_>, error: InitiatorError) {
         self.close(turn.entropy);
         self.events.push_back(Event::Failed(error));
     }
 
-    /// Sends a message, if it could be written, and waits for its answer.
+    /// Sends a request and starts its retransmission timer. Fails the attempt if `message` is an
+    /// encoding error.
     fn send(
         &mut self,
         turn: &mut Turn<'_>,
@@ -278,13 +286,13 @@ impl Initiator {
         });
     }
 
-    /// When phase 1 that begins now will be over.
+    /// Returns the expiry time of a phase 1 SA established at `now`.
     fn end_of_phase1(&self, now: Instant) -> Instant {
         now + Duration::from_secs(self.config.lifetime_seconds.into())
     }
 }
 
-/// The error that a message in clear notifies of.
+/// Returns the error type of an unencrypted notification, if `message` contains one.
 fn claimed(header: &Header, message: &[u8]) -> Option<NotifyType> {
     let payloads = clear_payloads(header, message).ok()?;
     let payload = payloads.at_most_one(PayloadType::NOTIFICATION).ok()??;

@@ -1,4 +1,4 @@
-//! GROUPKEY-PULL at the member (RFC 6407 §3): ask for the policy, accept it, get the keys.
+//! Member side of GROUPKEY-PULL (RFC 6407 §3): request the policy, accept it and receive the keys.
 
 use std::time::Instant;
 
@@ -17,34 +17,34 @@ use crate::wire::{
     Payloads, Traffic, WireError,
 };
 
-/// One registration.
+/// State of one GROUPKEY-PULL exchange.
 pub(super) struct Pull {
     pub(super) step: Step,
     message_id: u32,
     group: Identification,
     /// IV of the next message.
     iv: Iv,
-    /// Our nonce, then both.
+    /// The member's nonce, followed by the key server's nonce once message 2 has arrived.
     nonces: Vec<u8>,
-    /// What was offered.
+    /// Group policy received in message 2.
     policy: GroupPolicy,
 }
 
-/// Where a registration stands.
+/// Progress of a GROUPKEY-PULL exchange.
 #[derive(PartialEq, Eq)]
 pub(super) enum Step {
-    /// Message 1 is on its way.
+    /// Message 1 was sent, and the member is waiting for the policy.
     Asked,
-    /// The policy lies with the owner.
+    /// The policy was reported to the caller, which has not accepted it yet.
     Offered,
-    /// Message 3 is on its way.
+    /// Message 3 was sent, and the member is waiting for the keys.
     Accepted,
 }
 
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl Pull {
-    /// The next message of the exchange.
+    /// Hashes and encrypts the next message of the exchange, and advances the IV.
     fn seal(&mut self, protection: &Protection, content: &Chain) -> Result<Vec<u8>, WriteError> {
         let (id, nonces) = (self.message_id, &self.nonces);
         let (message, iv) = protection.seal_hashed(EXCHANGE, id, self.iv, nonces, content)?;
@@ -52,7 +52,7 @@ impl Pull {
         Ok(message)
     }
 
-    /// Message 1: nonce and group.
+    /// Builds message 1, which carries the nonce and the group ID.
     fn ask(&mut self, protection: &Protection, nonce: Vec<u8>) -> Result<Vec<u8>, WriteError> {
         let mut content = Chain::new();
         content.push_octets(PayloadType::NONCE, &nonce)?;
@@ -62,7 +62,7 @@ impl Pull {
         Ok(message)
     }
 
-    /// Message 3, which says how many Sender-IDs are wanted when it is more than one.
+    /// Builds message 3. Includes the requested number of Sender-IDs if it is greater than one.
     fn accept(&mut self, protection: &Protection, sender_ids: u16) -> Result<Vec<u8>, WriteError> {
         let mut content = Chain::new();
         if sender_ids > 1 {
@@ -78,7 +78,7 @@ impl Pull {
         self.seal(protection, &content)
     }
 
-    /// Takes the policy out of message 2.
+    /// Parses message 2 and stores the policy and the key server's nonce.
     fn read_policy(&mut self, payloads: &Payloads<'_>) -> Result<(), WireError> {
         let allowed = [
             PayloadType::HASH,
@@ -92,7 +92,8 @@ impl Pull {
         Ok(())
     }
 
-    /// Message 4: the number of the last PUSH, if there is a KEK, and keys.
+    /// Parses message 4. Returns the sequence number of the last PUSH (if the group has a KEK) and
+    /// the keys.
     fn read_keys(&self, payloads: &Payloads<'_>) -> Result<(Option<u32>, KeyDownload), WireError> {
         let allowed = [
             PayloadType::HASH,
@@ -108,8 +109,10 @@ impl Pull {
 }
 
 impl Initiator {
-    /// Asks for the policy of a group, once phase 1 is up and no other registration is under way; the first registration begins
-    /// by itself. Answers whether it could.
+    /// Starts a registration by requesting the policy of `group`. The first registration starts
+    /// automatically after main mode.
+    ///
+    /// Returns `false` if phase 1 is not established or another registration is in progress.
     pub fn register(
         &mut self,
         now: Instant,
@@ -138,7 +141,8 @@ impl Initiator {
         true
     }
 
-    /// Accepts the policy of [`Event::Policy`], asking for so many Sender-IDs, and so for the keys. Answers whether there was one.
+    /// Accepts the policy from [`Event::Policy`] and requests the keys and `sender_ids` Sender-IDs.
+    /// Returns `false` if no policy is pending.
     pub fn accept(&mut self, now: Instant, sender_ids: u16, entropy: &mut dyn Entropy) -> bool {
         let State::Established(association) = &mut self.state else {
             return false;
@@ -153,7 +157,7 @@ impl Initiator {
         true
     }
 
-    /// Takes in message 2 or 4, whichever is next.
+    /// Processes the next expected GROUPKEY-PULL message (2 or 4).
     pub(super) fn handle_pull(&mut self, turn: &mut Turn<'_>, header: &Header, message: &[u8]) {
         let State::Established(association) = &mut self.state else {
             return;
@@ -173,7 +177,7 @@ impl Initiator {
             association.pull = Some(pull);
             return;
         };
-        // Authentic from here on: what cannot be used ends the attempt.
+        // The message is authenticated at this point, so invalid content fails the attempt.
         pull.iv = opened.next_iv;
         let result = if pull.step == Step::Asked {
             pull.read_policy(&payloads)

@@ -1,5 +1,8 @@
-//! Phase 1 after main mode, as either end has it: what later exchanges begin with, and Informational ones (RFC 2409 §5.7), which
-//! have one message and no answer. Dead-peer detection asks and answers with two of them (RFC 3706).
+//! The established phase 1 SA, shared by initiator and responder.
+//!
+//! It provides the message IDs and IVs of later exchanges and handles Informational exchanges
+//! (RFC 2409 §5.7), which consist of a single unacknowledged message. Dead peer detection uses one
+//! Informational exchange for the request and another for the response (RFC 3706).
 
 use std::collections::BTreeSet;
 
@@ -13,35 +16,35 @@ use crate::wire::{
     PayloadType,
 };
 
-/// Most exchanges over one association; a new one costs little.
+/// Maximum number of exchanges on one phase 1 SA. Establishing a new SA is cheap.
 const MOST_EXCHANGES: usize = 256;
 
-/// Phase 1 that is up.
+/// An established phase 1 (ISAKMP) SA.
 pub(crate) struct Phase1 {
     pub(crate) protection: Protection,
-    /// The last block of main mode, from which the IVs of all later exchanges come.
+    /// Last ciphertext block of main mode, from which the IVs of all later exchanges are derived.
     last: Iv,
-    /// Who the other end proved to be.
+    /// Authenticated identity of the peer.
     pub(crate) peer: Identification,
-    /// IDs of all exchanges of both ends. An ID gives an exchange its IV, so none serves twice, and a copy of an old message is
-    /// not taken for a new one.
+    /// Message IDs used so far by either peer. An ID determines the IV of its exchange and must not
+    /// be reused. The set also detects replayed messages.
     message_ids: BTreeSet<u32>,
 }
 
-/// What the other end said in an authentic message.
+/// Content of an authenticated Informational message.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Said {
-    /// It deleted the association.
+    /// The peer deleted the phase 1 SA.
     Deleted,
-    /// It asks whether we are there. This is the answer.
+    /// The peer sent a DPD R-U-THERE request. Contains the response to send.
     AreYouThere(Vec<u8>),
-    /// It notified us of this.
+    /// The peer sent a notification of this type.
     Notified(NotifyType),
 }
 
 impl Phase1 {
     pub(crate) fn new(protection: Protection, last: Iv, peer: Identification) -> Self {
-        // Main mode has had zero.
+        // Message ID 0 was used by main mode.
         let message_ids = BTreeSet::from([0]);
         Self {
             protection,
@@ -51,7 +54,7 @@ impl Phase1 {
         }
     }
 
-    /// ID and IV of an exchange that we begin.
+    /// Allocates the message ID and IV for a locally initiated exchange.
     pub(crate) fn begin(&mut self, entropy: &mut dyn Entropy) -> (u32, Iv) {
         let mut octets = [0; 4];
         entropy.fill(&mut octets);
@@ -62,12 +65,13 @@ impl Phase1 {
         (message_id, self.protection.first_iv(self.last, message_id))
     }
 
-    /// Whether there were too many exchanges for one more.
+    /// Returns whether the SA has exceeded its limit on the number of exchanges.
     pub(crate) fn is_used_up(&self) -> bool {
         self.message_ids.len() > MOST_EXCHANGES
     }
 
-    /// Decrypts the first message of an exchange that the other end begins. `None` when that has been, or is not authentic.
+    /// Decrypts and verifies the first message of a peer-initiated exchange. Returns `None` if the
+    /// message ID was already used, the SA is exhausted or authentication fails.
     pub(crate) fn open_first(&mut self, header: &Header, datagram: &[u8]) -> Option<Opened> {
         let message_id = header.message_id;
         if self.message_ids.contains(&message_id) || self.is_used_up() {
@@ -80,7 +84,8 @@ impl Phase1 {
         Some(opened)
     }
 
-    /// Reads an Informational message. `None` when it is not authentic, or says nothing of use.
+    /// Processes an Informational message. Returns `None` if it fails authentication or has no
+    /// relevant payload.
     pub(crate) fn hear(
         &mut self,
         header: &Header,
@@ -124,7 +129,7 @@ impl Phase1 {
         sealed.map(|(datagram, _)| datagram)
     }
 
-    /// Tells the other end that the association is gone.
+    /// Builds an Informational message that deletes this SA.
     pub(crate) fn delete(&mut self, entropy: &mut dyn Entropy) -> Result<Vec<u8>, WriteError> {
         let delete = Delete::Associations(vec![self.protection.cookies]);
         let mut chain = Chain::new();
@@ -144,7 +149,7 @@ impl Phase1 {
         self.inform(&chain, entropy)
     }
 
-    /// Notifies the other end of something about the association.
+    /// Builds an Informational message with a notification about this SA.
     pub(crate) fn notify(
         &mut self,
         notify_type: NotifyType,
@@ -220,7 +225,7 @@ mod tests {
             };
             assert!(hear(&mut one, &answer).is_some());
         }
-        // Three questions and three answers, behind main mode.
+        // Main mode, three requests and three responses each used one message ID.
         assert_eq!(other.message_ids.len(), 7);
         while !other.is_used_up() {
             other.begin(&mut constant_entropy(1));

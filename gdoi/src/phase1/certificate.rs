@@ -1,4 +1,5 @@
-//! Proofs by certificate in messages 5 and 6: RSA signatures (RFC 2409 §5.1). Chains and names are judged as for G-IKEv2.
+//! Certificate authentication with RSA signatures in main mode messages 5 and 6 (RFC 2409 §5.1).
+//! Certificate chains and names are validated as in G-IKEv2.
 
 use std::sync::Arc;
 
@@ -11,13 +12,14 @@ use super::keys::{Exchanged, Keys, Role};
 use crate::crypto::{SignatureError, SignatureForm, SigningKey, VerifyingKey};
 use crate::wire::{Chain, PayloadType, Payloads, WireError};
 
-/// Encoding of an X.509 certificate for signatures (RFC 2408 §3.9).
+/// Certificate encoding "X.509 Certificate - Signature" (RFC 2408 §3.9).
 const X509_SIGNATURE: u8 = 4;
 
-/// Most authorities that are named in requests. IKEv1 has no fragments of its own, so messages stay short.
+/// Maximum number of CAs named in certificate requests. Messages must stay short because IKEv1 has
+/// no fragmentation of its own.
 const MOST_REQUESTS: usize = 4;
 
-/// Our certificate with its RSA key, and whom we trust.
+/// The local certificate chain, its RSA key and the trust anchors.
 #[derive(Clone)]
 pub struct Credentials {
     identity: Identification,
@@ -26,32 +28,35 @@ pub struct Credentials {
     trust_anchors: Arc<TrustAnchors>,
 }
 
-/// Why a proof by certificate was refused. For our own records: the peer hears nothing.
+/// Cause of a failed certificate authentication. It is reported locally and never sent to the peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
-    /// Identity or signature is missing, or cannot be read.
+    /// The ID or signature payload is missing or malformed.
     #[error("no proof by certificate: {0}")]
     Malformed(#[from] WireError),
     /// The certificate, its chain or its name is not acceptable.
     #[error("certificate not accepted: {0}")]
     Certificate(#[from] CertificateError),
-    /// The certificate is good, but not for this protocol.
+    /// The certificate is valid, but has no usable RSA key.
     #[error("the certificate has no RSA key, which GDOI needs")]
     Key,
-    /// The peer does not have the key of the certificate, or the messages were changed on their way.
+    /// The signature is invalid: the peer lacks the certificate's private key, or the messages were
+    /// modified in transit.
     #[error("wrong signature")]
     Signature,
-    /// The identity is proven, but it is not that of a key server that the member may listen to.
+    /// The peer is authenticated, but its identity is not one of the member's configured key
+    /// servers.
     #[error("{0} is neither the address of the key server nor one of its configured identities")]
     Identity(Identification),
 }
 
 impl Credentials {
-    /// Proves `identity` with the chain and the authorities that serve for G-IKEv2. `key` is the private key of the first
-    /// certificate in PKCS #8 or PKCS #1, DER.
+    /// Creates credentials for `identity` from the certificate chain and trust anchors used for
+    /// G-IKEv2. `key` is the DER-encoded private key of the leaf certificate, in PKCS #8 or PKCS #1
+    /// format.
     ///
     /// # Errors
-    /// [`SignatureError`] when it is no RSA key of at least 2048 bits.
+    /// [`SignatureError`] if `key` is not an RSA key of at least 2048 bits.
     pub fn new(
         identity: Identification,
         certificate: &CertificateCredentials,
@@ -65,7 +70,8 @@ impl Credentials {
         })
     }
 
-    /// Asks for the peer's certificate: many send none otherwise. A request without a name is for any authority.
+    /// Appends certificate request payloads, without which many peers send no certificate. A
+    /// request with an empty name matches any CA.
     pub(crate) fn push_requests(&self, chain: &mut Chain) -> Result<(), WriteError> {
         let mut names = self.trust_anchors.subjects();
         if names.len() > MOST_REQUESTS {
@@ -74,7 +80,8 @@ impl Credentials {
         push_encoded(chain, PayloadType::CERTIFICATE_REQUEST, &names)
     }
 
-    /// The payloads of message 5 or 6, by which we prove ourselves as `role`.
+    /// Builds the payloads of main mode message 5 or 6, which authenticate the local peer in
+    /// `role`.
     pub(crate) fn prove(
         &self,
         keys: &Keys,
@@ -97,7 +104,8 @@ impl Credentials {
         Ok(chain)
     }
 
-    /// Who the peer in `role` is by the payloads of its message 5 or 6, at `unix_time` (seconds).
+    /// Authenticates the peer in `role` from the payloads of message 5 or 6, and returns its
+    /// identity and certificate. The certificate must be valid at `unix_time` (seconds).
     pub(crate) fn verify(
         &self,
         keys: &Keys,
@@ -128,7 +136,7 @@ impl Credentials {
     }
 }
 
-/// Appends a payload for each of `contents`, which has the encoding in front.
+/// Appends one payload per item of `contents`, prefixed with the certificate encoding byte.
 fn push_encoded(
     chain: &mut Chain,
     payload_type: PayloadType,

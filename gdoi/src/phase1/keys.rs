@@ -1,4 +1,4 @@
-//! Keys and proofs of phase 1 (RFC 2409 §5).
+//! Phase 1 key derivation and authentication hashes (RFC 2409 §5).
 
 use gikev2::Secret;
 pub(crate) use gikev2::exchange::Role;
@@ -8,18 +8,18 @@ use super::protection::{Protection, iv};
 use crate::crypto::{CbcKey, HashAlgorithm, Iv};
 use crate::wire::Cookies;
 
-/// What main mode exchanged in clear.
+/// Values exchanged in the unencrypted main mode messages 1 to 4.
 pub(crate) struct Exchanged {
     pub(crate) cookies: Cookies,
     /// Body of the member's SA payload, with all its proposals.
     pub(crate) offer: Vec<u8>,
-    /// Public values of member and key server.
+    /// Diffie-Hellman public values of the member and the key server, in that order.
     pub(crate) public: [Vec<u8>; 2],
-    /// Nonces of member and key server.
+    /// Nonces of the member and the key server, in that order.
     pub(crate) nonces: [Vec<u8>; 2],
 }
 
-/// What phase 1 is protected with, and what the ends prove themselves with.
+/// Phase 1 keys for message protection and peer authentication.
 pub(crate) struct Keys {
     pub(crate) protection: Protection,
     skeyid: Secret,
@@ -46,7 +46,7 @@ pub(super) fn derive(
         let parts: [&[u8]; 4] = [before, shared.as_bytes(), &cookies, &[number]];
         hash.hmac(skeyid.as_bytes(), &parts)
     };
-    // SKEYID_d, from which GDOI takes no keys.
+    // GDOI uses SKEYID_d only as input to SKEYID_a.
     let derivation = step(&[], 0);
     let authentication = step(derivation.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);
@@ -56,7 +56,8 @@ pub(super) fn derive(
     }
 }
 
-/// The first octets of SKEYID_e; when it is too short, those of what grows out of it (RFC 2409 Appendix B).
+/// Derives the cipher key by truncating SKEYID_e to `length` bytes. If SKEYID_e is too short, it is
+/// expanded first (RFC 2409 Appendix B).
 pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize) -> Secret {
     if encryption.len() >= length {
         return Secret::from_slice(&encryption.as_bytes()[..length]);
@@ -72,7 +73,9 @@ pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize
 }
 
 impl Keys {
-    /// Derives all keys; without a pre-shared key those for signatures. `None` when the cipher does not take its key, which does not happen.
+    /// Derives the phase 1 keys. Uses the derivation for signature authentication if
+    /// `pre_shared_key` is `None`. Returns `None` only if the cipher rejects the derived key, which
+    /// should never happen.
     pub(crate) fn new(
         proposal: Proposal,
         pre_shared_key: Option<&Secret>,
@@ -97,7 +100,8 @@ impl Keys {
         })
     }
 
-    /// HASH_I or HASH_R: what `role` proves itself with. `identity` is the body of its ID payload.
+    /// Computes HASH_I or HASH_R, which authenticates the peer in `role`. `identity` is the body of
+    /// that peer's ID payload.
     pub(crate) fn proof(&self, role: Role, exchanged: &Exchanged, identity: &[u8]) -> Secret {
         let [member, server] = &exchanged.public;
         let cookies = exchanged.cookies;
@@ -110,7 +114,7 @@ impl Keys {
         self.protection.hash.hmac(self.skeyid.as_bytes(), &parts)
     }
 
-    /// The IV of message 5.
+    /// Returns the IV of main mode message 5.
     pub(crate) fn first_iv(&self, exchanged: &Exchanged) -> Iv {
         let [member, server] = &exchanged.public;
         iv(self.protection.hash, &[member, server])

@@ -1,4 +1,5 @@
-//! Keys, IVs and proofs against two sources: our own script, `tests/known_answers/derive.py`, and recordings of the reference
+//! Known-answer tests for phase 1 keys, IVs and authentication hashes. The expected values come
+//! from the script `tests/known_answers/derive.py` and from captures of the reference
 //! implementation in `tests/known_answers/gdoid`.
 
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ use crate::wire::{
     Cookies, ExchangeType, GroupPolicy, Header, KeyDownload, PayloadType, Phase1Offer,
 };
 
-/// Values by name, in the order of the list.
+/// Test vectors by name. Values with the same name are kept in file order.
 struct Values(BTreeMap<String, Vec<Vec<u8>>>);
 
 impl Values {
@@ -41,7 +42,7 @@ impl Values {
         &self.0.get(name).unwrap_or_else(|| panic!("no {name}"))[0]
     }
 
-    /// Checks the next value of this name.
+    /// Asserts that `actual` equals the next test vector named `name`, and consumes that vector.
     fn expect(&mut self, name: &str, found: &[u8]) {
         let values = self.0.get_mut(name);
         let values = values.filter(|values| !values.is_empty());
@@ -113,7 +114,7 @@ fn keys_ivs_and_proofs_are_those_of_an_independent_derivation() {
     }
 }
 
-/// The UDP payloads of a capture.
+/// Extracts the UDP payloads from a pcap file.
 fn datagrams(capture: &[u8]) -> Vec<Vec<u8>> {
     let mut rest = &capture[24..];
     let mut found = Vec::new();
@@ -143,7 +144,8 @@ fn captures_of_the_reference_implementation_are_read_and_acknowledged_as_it_does
     }
 }
 
-/// Reads one member's registration and all rekeys, with the keys that its secrets give.
+/// Replays one member's captured registration and all rekeys, using keys derived from the recorded
+/// secrets.
 fn replay(values: &mut Values, secrets: &Values, datagrams: &[Vec<u8>]) {
     let ours = |datagram: &&Vec<u8>| datagram.starts_with(secrets.get("initiator cookie"));
     let session: Vec<(Header, &Vec<u8>)> = datagrams
@@ -235,7 +237,8 @@ fn replay_pull(
     registration.expect("four messages")
 }
 
-/// Takes each rekey, and finds the acknowledgement that follows from it in the capture, to the octet.
+/// Processes each captured rekey and checks that the capture contains a byte-identical
+/// acknowledgement.
 fn replay_pushes(registration: &Registration, datagrams: &[Vec<u8>]) {
     let now = Instant::now();
     let receiver = Receiver::from_registration(now, registration).expect("a KEK we can use");

@@ -1,4 +1,5 @@
-//! Messages of main mode that look alike from both ends (RFC 2409 §5.4).
+//! Building and parsing of the main mode messages that have the same format in both directions
+//! (RFC 2409 §5.4).
 
 use gikev2::wire::{Field, Identification, WriteError};
 
@@ -9,7 +10,7 @@ use crate::wire::{
     Chain, End, ExchangeType, HEADER_LENGTH, Header, PayloadType, Payloads, WireError,
 };
 
-/// The payloads of a message that is not encrypted.
+/// Parses the payloads of an unencrypted message.
 pub(crate) fn clear_payloads<'a>(
     header: &Header,
     message: &'a [u8],
@@ -23,7 +24,7 @@ pub(crate) fn clear_payloads<'a>(
     Ok(Payloads::parse(next, octets, HEADER_LENGTH, End::Exact)?)
 }
 
-/// The payloads of message 3 or 4.
+/// Builds the KE, nonce and NAT-D payloads of main mode message 3 or 4.
 pub(crate) fn exchange_payloads(
     public_value: &[u8],
     nonce: &[u8],
@@ -38,7 +39,8 @@ pub(crate) fn exchange_payloads(
     Ok(chain)
 }
 
-/// Message 5 or 6 with a pre-shared key, and the IV that follows it.
+/// Builds main mode message 5 or 6 for pre-shared key authentication. Returns the message and the
+/// next IV.
 pub(crate) fn proof_message(
     keys: &Keys,
     role: Role,
@@ -54,8 +56,9 @@ pub(crate) fn proof_message(
     keys.protection.seal(ExchangeType::MAIN_MODE, 0, iv, &chain)
 }
 
-/// Reads message 5 or 6 from `role`: its identity and the last block of the message. `None` when the proof is wrong, which is
-/// also what another pre-shared key looks like.
+/// Verifies main mode message 5 or 6 from the peer in `role`. Returns the peer's identity and the
+/// last ciphertext block, or `None` if the hash is invalid, for example because the pre-shared keys
+/// differ.
 pub(crate) fn read_proof(
     keys: &Keys,
     role: Role,

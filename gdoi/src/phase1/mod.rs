@@ -1,4 +1,5 @@
-//! What both ends of phase 1 have in common: IKEv1 main mode with a pre-shared key or RSA signatures (RFC 2409).
+//! Phase 1 code shared by initiator and responder: IKEv1 main mode with a pre-shared key or RSA
+//! signatures (RFC 2409).
 
 mod association;
 mod certificate;
@@ -23,18 +24,19 @@ use gikev2::wire::{Field, Identification, WriteError};
 
 use crate::wire::{Chain, PayloadType, Payloads, WireError};
 
-/// Says that we answer dead-peer detection (RFC 3706 §5.1).
+/// Vendor ID that announces support for dead peer detection (RFC 3706 §5.1).
 const DEAD_PEER_DETECTION: [u8; 16] = [
     0xaf, 0xca, 0xd7, 0x13, 0x68, 0xa1, 0xf1, 0xc9, 0x6b, 0x86, 0x96, 0xfc, 0x77, 0x57, 0x01, 0x00,
 ];
 
-/// Octets of a nonce (RFC 2409 §5).
+/// Valid nonce lengths in bytes (RFC 2409 §5).
 const NONCE_LENGTHS: RangeInclusive<usize> = 8..=256;
 
-/// Octets of our nonces.
+/// Length in bytes of locally generated nonces.
 pub(crate) const NONCE_LENGTH: usize = 32;
 
-/// Says in message 1 or 2 what we can do.
+/// Appends the Vendor ID payloads that announce DPD and, optionally, NAT traversal in main mode
+/// message 1 or 2.
 pub(crate) fn push_vendor_ids(chain: &mut Chain, traverses_nat: bool) -> Result<(), WriteError> {
     if traverses_nat {
         chain.push_octets(PayloadType::VENDOR_ID, &nat::VENDOR_ID)?;
@@ -42,7 +44,7 @@ pub(crate) fn push_vendor_ids(chain: &mut Chain, traverses_nat: bool) -> Result<
     chain.push_octets(PayloadType::VENDOR_ID, &DEAD_PEER_DETECTION)
 }
 
-/// The nonce of a message.
+/// Returns the nonce of a message after validating its length.
 pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> {
     let payload = payloads.one(PayloadType::NONCE)?;
     let nonce = payload.body();
@@ -53,7 +55,8 @@ pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> 
     Err(field.wrong_length("8 to 256", nonce.len()).into())
 }
 
-/// Whether a peer at `address` may call itself `identity` without more: by that address.
+/// Returns whether `identity` is the IP address identity for `address`. A peer may use that
+/// identity without further configuration.
 pub fn is_address_of(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::address(address.to_canonical())
 }

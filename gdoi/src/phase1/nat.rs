@@ -1,6 +1,7 @@
-//! NAT traversal (RFC 3947): does the peer see the addresses that we see?
+//! NAT detection for NAT traversal (RFC 3947).
 //!
-//! Nothing proves these payloads. An attacker who changes them moves the exchange to port 4500, or keeps it from there.
+//! NAT-D payloads are unauthenticated. An attacker who modifies them can force or prevent the
+//! switch to port 4500.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,18 +11,18 @@ use gikev2::wire::WriteError;
 use crate::crypto::HashAlgorithm;
 use crate::wire::{Chain, Cookies, PayloadType, Payloads};
 
-/// Says in message 1 or 2 that we traverse NAT (RFC 3947 §3.1).
+/// Vendor ID that announces NAT traversal support in main mode message 1 or 2 (RFC 3947 §3.1).
 pub(super) const VENDOR_ID: [u8; 16] = [
     0x4a, 0x13, 0x1c, 0x81, 0x07, 0x03, 0x58, 0x45, 0x5c, 0x57, 0x28, 0xf2, 0x0e, 0x95, 0x45, 0x2f,
 ];
 
-/// Whether message 1 or 2 says so.
+/// Returns whether `payloads` contain the NAT traversal vendor ID.
 pub(crate) fn is_announced(payloads: &Payloads<'_>) -> bool {
     let mut vendor_ids = payloads.bodies(PayloadType::VENDOR_ID);
     vendor_ids.any(|id| id == VENDOR_ID)
 }
 
-/// Both ends of main mode as one of them sees them.
+/// Inputs of the NAT-D hashes, including both endpoints as seen locally.
 pub(crate) struct Discovery {
     pub(crate) hash: HashAlgorithm,
     pub(crate) cookies: Cookies,
@@ -30,7 +31,7 @@ pub(crate) struct Discovery {
 }
 
 impl Discovery {
-    /// The body of a NAT-D payload (RFC 3947 §3.2).
+    /// Computes the NAT-D payload body for an endpoint (RFC 3947 §3.2).
     fn digest(&self, end: SocketAddr) -> Vec<u8> {
         let address = match end.ip().to_canonical() {
             IpAddr::V4(address) => address.octets().to_vec(),
@@ -40,13 +41,14 @@ impl Discovery {
         self.hash.digest(&parts).as_ref().to_vec()
     }
 
-    /// Appends the payloads of message 3 or 4: the other end first.
+    /// Appends the NAT-D payloads of main mode message 3 or 4, with the remote endpoint first.
     pub(crate) fn push(&self, chain: &mut Chain) -> Result<(), WriteError> {
         chain.push_octets(PayloadType::NAT_DISCOVERY, &self.digest(self.remote))?;
         chain.push_octets(PayloadType::NAT_DISCOVERY, &self.digest(self.local))
     }
 
-    /// Compares those of the peer, which may name several addresses of its own. Without them nothing is found.
+    /// Detects a NAT from the peer's NAT-D payloads, which may list several source addresses.
+    /// Reports no NAT if the payloads are absent.
     pub(crate) fn compare(&self, payloads: &Payloads<'_>) -> Found {
         let mut digests = payloads.bodies(PayloadType::NAT_DISCOVERY).peekable();
         let (Some(ours), Some(_)) = (digests.next(), digests.peek()) else {

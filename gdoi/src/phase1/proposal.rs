@@ -1,4 +1,4 @@
-//! What protects phase 1: the choices that we offer and accept (RFC 2409 Appendix A).
+//! Phase 1 proposals: encoding and selection of the supported algorithms (RFC 2409 Appendix A).
 
 use gikev2::wire::reader::Reader;
 use gikev2::wire::{ParseError, WriteError};
@@ -38,27 +38,27 @@ const LIFE_DURATION: u16 = 12;
 const KEY_LENGTH: Choice<AesKeyLength> =
     Choice::new(14, "key length", "128 or 256", AesKeyLength::BY_BITS);
 
-/// How both ends prove who they are.
+/// Phase 1 authentication method, which applies to both peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Method {
     PreSharedKey,
-    /// RSA, with certificates.
+    /// RSA signatures with certificates.
     Signature,
 }
 
-/// Algorithms of a phase 1 association, which is encrypted with AES-CBC.
+/// Algorithms of a phase 1 SA. The cipher is always AES-CBC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Proposal {
     /// Length of the encryption key.
     pub key_length: AesKeyLength,
-    /// The hash, used by itself and inside of HMAC.
+    /// Hash algorithm, also used for HMAC.
     pub hash: HashAlgorithm,
     /// The Diffie-Hellman group.
     pub group: KeyExchangeGroup,
 }
 
 impl Proposal {
-    /// Everything we have, by preference.
+    /// All supported proposals, in order of preference.
     pub const ALL: [Self; 8] = {
         use AesKeyLength::{Aes128, Aes256};
         use HashAlgorithm::{Sha1, Sha256};
@@ -75,7 +75,7 @@ impl Proposal {
         ]
     };
 
-    /// These algorithms.
+    /// Creates a proposal from the given algorithms.
     pub const fn new(
         key_length: AesKeyLength,
         hash: HashAlgorithm,
@@ -88,10 +88,10 @@ impl Proposal {
         }
     }
 
-    /// What the body of a transform stands for.
+    /// Parses the body of a Transform payload.
     ///
     /// # Errors
-    /// [`ParseError`] when one of its algorithms is not ours.
+    /// [`ParseError`] if the transform is malformed or uses an unsupported algorithm.
     fn parse(transform: &[u8]) -> Result<(Self, Method), ParseError> {
         let mut reader = Reader::new(transform);
         reader.u8("transform number")?;
@@ -108,7 +108,7 @@ impl Proposal {
         Ok((proposal, method))
     }
 
-    /// The body of a transform.
+    /// Encodes this proposal as the body of a Transform payload.
     fn transform(
         self,
         number: u8,
@@ -130,7 +130,7 @@ impl Proposal {
     }
 }
 
-/// The offer of a member.
+/// Builds the member's phase 1 SA offer, with one transform per proposal.
 pub(crate) fn offer(
     proposals: &[Proposal],
     method: Method,
@@ -152,8 +152,8 @@ pub(crate) fn offer(
     })
 }
 
-/// The most preferred of `accepted` that an offer has with `method`, and the answer that chooses it: the offer with that transform alone, its
-/// attributes unchanged.
+/// Selects the first proposal in `accepted` that `offer` contains with `method`. Also returns the
+/// SA for the response: the offer reduced to the selected transform, with its attributes unchanged.
 pub(crate) fn choose(
     offer: &Phase1Offer,
     accepted: &[Proposal],

@@ -1,5 +1,5 @@
-//! How phase 1 protects messages: encrypted with IVs that follow one another, authenticated by a HASH inside (RFC 2409 §5.7 and
-//! Appendix B).
+//! Protection of messages on a phase 1 SA: CBC encryption with chained IVs, and authentication by
+//! an inner HASH payload (RFC 2409 §5.7 and Appendix B).
 
 use gikev2::Secret;
 use gikev2::wire::WriteError;
@@ -11,7 +11,7 @@ use crate::wire::{
     WireError,
 };
 
-/// Keys of a phase 1 association.
+/// Keys that encrypt and authenticate messages on a phase 1 SA.
 pub(crate) struct Protection {
     pub(crate) cookies: Cookies,
     pub(crate) hash: HashAlgorithm,
@@ -20,7 +20,7 @@ pub(crate) struct Protection {
     pub(super) cipher: CbcKey,
 }
 
-/// A decrypted message. Nothing in it is proven before its HASH is checked.
+/// A decrypted message. Its content is unauthenticated until the HASH payload is verified.
 pub(crate) struct Opened {
     first: PayloadType,
     octets: Zeroizing<Vec<u8>>,
@@ -36,19 +36,21 @@ impl Opened {
 }
 
 impl Protection {
-    /// The IV of the first message of an exchange after main mode, whose last block was `last`.
+    /// Derives the initial IV of an exchange from its message ID and the last ciphertext block of
+    /// main mode.
     pub(crate) fn first_iv(&self, last: Iv, message_id: u32) -> Iv {
         iv(self.hash, &[&last, &message_id.to_be_bytes()])
     }
 
-    /// The HASH of a message: over its ID, the nonces, and the payloads behind the HASH.
+    /// Computes the HASH over the message ID, the nonces and the payloads that follow the HASH
+    /// payload.
     fn hash(&self, message_id: u32, nonces: &[u8], payloads: &[u8]) -> Secret {
         let message_id = message_id.to_be_bytes();
         let parts = [&message_id[..], nonces, payloads];
         self.hash.hmac(self.authentication.as_bytes(), &parts)
     }
 
-    /// Encrypts a message. Answers it with the IV of the next one.
+    /// Encrypts a message. Returns the message and the IV for the next one.
     pub(crate) fn seal(
         &self,
         exchange: ExchangeType,
@@ -72,7 +74,8 @@ impl Protection {
         Ok((header.message(&encrypted)?, next_iv))
     }
 
-    /// As [`Self::seal`], with the HASH of the message in front of `content`. `nonces` are hashed in between.
+    /// Prepends a HASH payload to `content` and encrypts the result with [`Self::seal`]. The hash
+    /// covers the message ID, `nonces` and `content`.
     pub(crate) fn seal_hashed(
         &self,
         exchange: ExchangeType,
@@ -88,7 +91,8 @@ impl Protection {
         self.seal(exchange, message_id, iv, &chain)
     }
 
-    /// Decrypts `datagram`, whose header is `header`. `None` when it is not encrypted, or not in whole blocks.
+    /// Decrypts `datagram`, given its parsed `header`. Returns `None` if the Encryption flag is not
+    /// set or the ciphertext is not block-aligned.
     pub(crate) fn open(&self, header: &Header, iv: Iv, datagram: &[u8]) -> Option<Opened> {
         let encrypted = datagram.get(HEADER_LENGTH..)?;
         if !header.is_encrypted() {
@@ -101,7 +105,8 @@ impl Protection {
         })
     }
 
-    /// The payloads of a message behind its HASH, when that is right.
+    /// Verifies the HASH of a decrypted message and returns its payloads. Returns `None` if
+    /// verification fails.
     pub(crate) fn verified<'a>(
         &self,
         message_id: u32,
@@ -116,7 +121,7 @@ impl Protection {
     }
 }
 
-/// The first octets of a hash as IV.
+/// Derives an IV by truncating the hash of `parts` to the block size.
 pub(super) fn iv(hash: HashAlgorithm, parts: &[&[u8]]) -> Iv {
     let digest = hash.digest(parts);
     let mut iv = [0; BLOCK];

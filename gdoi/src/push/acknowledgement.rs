@@ -1,7 +1,8 @@
-//! A member's acknowledgement of a PUSH (RFC 8263), to where the PUSH came from.
+//! GROUPKEY-PUSH acknowledgements (RFC 8263), which a member sends to the source address of the
+//! PUSH.
 //!
-//! Its key comes from the KEK, which every member has: it shows that some member got the message, and the identity in it is that
-//! member's word.
+//! The MAC key is derived from the KEK, which all members share. An acknowledgement therefore shows
+//! only that some member received the PUSH. The identity in it is self-asserted.
 
 use gikev2::wire::{Field, Identification, RekeySpi, WriteError};
 
@@ -10,26 +11,28 @@ use crate::crypto::HashAlgorithm;
 use crate::phase1::main_mode::clear_payloads;
 use crate::wire::{Chain, ExchangeType, Header, PayloadType, WireError};
 
-/// Length of the acknowledgement key as it enters its derivation: what we send first.
+/// Accepted values of the key length input (in bits) to the acknowledgement key derivation. The
+/// first value is used for sending.
 const KEY_LENGTHS: [u16; 2] = [512, 256];
 
-/// An acknowledgement as received. It proves nothing before [`Acknowledgement::verify`].
+/// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// The KEK.
+    /// SPI of the KEK.
     pub spi: RekeySpi,
-    /// Number of the acknowledged message.
+    /// Sequence number of the acknowledged PUSH.
     pub sequence: u32,
-    /// Who acknowledges.
+    /// Identity claimed by the acknowledging member.
     pub identity: Identification,
     hash: Vec<u8>,
     covered: Vec<u8>,
 }
 
-/// The acknowledgement of message `number` of a KEK, without non-ESP marker.
+/// Builds the acknowledgement for the PUSH with number `sequence` under `kek`, without the non-ESP
+/// marker.
 ///
 /// # Errors
-/// [`WriteError`] when the identity does not fit.
+/// [`WriteError`] if the identity is too long.
 pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8>, WriteError> {
     let mut content = Chain::new();
     content.push_octets(PayloadType::SEQUENCE_NUMBER, &number.to_be_bytes())?;
@@ -49,10 +52,10 @@ pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8
     header.write_clear(&chain)
 }
 
-/// Reads an acknowledgement (without non-ESP marker).
+/// Parses an acknowledgement whose non-ESP marker has been removed.
 ///
 /// # Errors
-/// [`WireError`].
+/// [`WireError`] if the message is malformed.
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
@@ -71,7 +74,7 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
 }
 
 impl Acknowledgement {
-    /// Whether it was made by a member that has `kek`.
+    /// Returns whether the acknowledgement has a valid HASH for `kek`.
     #[must_use]
     pub fn verify(&self, kek: &Kek) -> bool {
         self.spi == kek.spi

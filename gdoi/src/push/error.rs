@@ -1,35 +1,36 @@
-//! Why a PUSH was not accepted.
+//! Errors from processing a GROUPKEY-PUSH message.
 
 use crate::wire::WireError;
 
-/// A refused PUSH, by cause. Its sender hears nothing.
+/// Reason for rejecting a PUSH. The sender is not notified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// The header is not one of a PUSH, or its length is not the datagram's.
+    /// The header is not a PUSH header, or its length field does not match the datagram.
     #[error("not a GROUPKEY-PUSH message")]
     Header,
     /// No KEK has this SPI.
     #[error("unknown KEK")]
     UnknownSpi,
-    /// Its decrypted content is not a row of payloads with a number first and a signature last.
+    /// The plaintext is not a payload chain that starts with SEQ and ends with SIG.
     #[error("malformed message")]
     Malformed,
-    /// The number is not above the last accepted one.
+    /// The sequence number is not greater than the last accepted one.
     #[error("replayed: number {sequence}, {last} was the last")]
     Replayed {
-        /// Found.
+        /// Sequence number of the rejected message.
         sequence: u32,
-        /// The last one accepted.
+        /// Last accepted sequence number.
         last: u32,
     },
     /// The signature does not verify.
     #[error("signature not valid")]
     Signature,
-    /// The message is authentic, and cannot be read or has a policy that we do not support. Its number counts as used: register
-    /// again.
+    /// The message has a valid signature, but is malformed or carries an unsupported policy. Its
+    /// sequence number is consumed, so the member must register again.
     #[error("authentic, but not usable: {0}")]
     Unreadable(#[from] WireError),
-    /// The message is authentic, and its keys do not fit. Its number counts as used: register again.
+    /// The message has a valid signature, but its keys do not match the policy. Its sequence number
+    /// is consumed, so the member must register again.
     #[error("content not acceptable: {0}")]
     Content(&'static str),
     /// The KEK of a registration cannot be used.
@@ -39,7 +40,7 @@ pub enum PushError {
 
 impl PushError {
     gikev2::labels! {
-        /// A fixed word for metrics.
+        /// Returns a stable metric label for this error.
         label {
             Self::Header => "header",
             Self::UnknownSpi => "unknown_spi",

@@ -1,23 +1,24 @@
-//! A KEK: what encrypts the messages of one rekey channel.
+//! The key encryption key (KEK), which encrypts the PUSH messages of one Rekey SA.
 
 use gikev2::Secret;
 use gikev2::wire::RekeySpi;
 
 use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv};
 
-/// Words in front of the SPI in the derivation of acknowledgement keys, with their end mark (RFC 8263 §4).
+/// NUL-terminated label that precedes the SPI in the acknowledgement key derivation (RFC 8263 §4).
 const LABEL: &[u8] = b"GROUPKEY-PUSH ACK\0";
 
-/// A KEK with its key.
+/// SPI, IV and key of a KEK.
 pub struct Kek {
-    /// Its SPI, which stands in the header in place of the cookies.
+    /// SPI of the KEK, which replaces the cookies in the ISAKMP header.
     pub spi: RekeySpi,
     pub(super) iv: Iv,
     pub(super) key: CbcKey,
 }
 
 impl Kek {
-    /// Takes the IV, 16 octets, and the key behind it, 16 or 32; `None` for other lengths.
+    /// Creates a KEK from a 16-byte IV followed by a 16- or 32-byte key. Returns `None` for any
+    /// other length.
     pub fn new(spi: RekeySpi, iv_and_key: &Secret) -> Option<Self> {
         let (iv, key) = iv_and_key.as_bytes().split_first_chunk::<BLOCK>()?;
         Some(Self {
@@ -27,13 +28,14 @@ impl Kek {
         })
     }
 
-    /// Whether it has this IV and key.
+    /// Returns whether this KEK has the given IV and key.
     pub(super) fn matches(&self, iv_and_key: &Secret) -> bool {
         let own = zeroize::Zeroizing::new([&self.iv[..], self.key.as_bytes()].concat());
         iv_and_key.matches(&own)
     }
 
-    /// The key of acknowledgements. RFC 8263 §4 gives its length, `bits`, in two ways that contradict each other.
+    /// Derives the MAC key for acknowledgements. The length input `bits` is a parameter because
+    /// RFC 8263 §4 specifies it inconsistently.
     pub(super) fn acknowledgement_key(&self, bits: u16) -> Secret {
         let parts: [&[u8]; 3] = [LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)

@@ -1,7 +1,8 @@
-//! GROUPKEY-PUSH (RFC 6407 §4): new keys and deletions for a whole group in one datagram, and what members answer (RFC 8263).
+//! GROUPKEY-PUSH (RFC 6407 §4) and its acknowledgements (RFC 8263). A PUSH delivers new keys and
+//! deletions to a whole group in one datagram.
 //!
-//! A KEK encrypts all of its messages with one IV and has no MAC. So nothing in a message counts before its signature is verified,
-//! and whoever has the KEK, every member, can read all of them.
+//! All messages under a KEK use the same IV and carry no MAC, so their content is untrusted until
+//! the signature is verified. Every member holds the KEK and can decrypt all messages.
 
 pub mod acknowledgement;
 mod error;
@@ -12,5 +13,5 @@ pub mod sender;
 pub use error::PushError;
 pub use kek::Kek;
 
-/// What is signed begins with this word, without an end mark.
+/// Prefix of the signed data in a PUSH. It has no NUL terminator.
 const SIGNED: &[u8] = b"rekey";

@@ -1,4 +1,5 @@
-//! The KEKs of a group as a member holds them, and what PUSH messages under them change.
+//! Member side of GROUPKEY-PUSH: tracks a group's KEKs and processes the PUSH messages encrypted
+//! with them.
 
 mod message;
 
@@ -13,44 +14,49 @@ use crate::wire::{Header, KekKeys, KekPolicy, Traffic};
 
 pub use message::{Accepted, Deletes, Received};
 
-/// KEKs held at a time: the one in force, its successor, and those just replaced.
+/// Maximum number of KEKs kept at once. This covers the active KEK, its successor and recently
+/// replaced KEKs.
 const MOST_KEKS: usize = 4;
 
-/// How long a KEK that ended is kept: the last rekey under it may be a late copy, and copies want their acknowledgement.
+/// Time for which an expired or deleted KEK is kept. Retransmissions of its last rekey may arrive
+/// late and must still be acknowledged.
 const AFTER_ITS_END: Duration = Duration::from_secs(60);
 
-/// The KEKs of one group.
+/// Receiver of PUSH messages for one group. Holds the group's KEKs.
 pub struct Receiver {
-    /// Oldest first.
+    /// Known KEKs, oldest first.
     keks: Vec<Held>,
-    /// Who acknowledges.
+    /// Member identity sent in acknowledgements.
     identity: Identification,
-    /// What the last authentic message that was refused wants protected.
+    /// Traffic that the last authenticated but rejected PUSH requires to be protected.
     refused: Vec<Traffic>,
 }
 
-/// How far the rekeys of a group have come, as a member knows it: the newest KEK, and the number of its last message.
+/// A member's position in the rekey sequence: the SPI of the newest KEK and the last sequence
+/// number under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position(RekeySpi, Option<u32>);
 
-/// One KEK, and how far its messages have come.
+/// A KEK with its signature key, lifetime and replay state.
 struct Held {
     kek: Kek,
     signature_hash: HashAlgorithm,
     signature_key: VerifyingKey,
     acknowledged: bool,
-    /// Number of the last message, as far as we know of one.
+    /// Last known sequence number under this KEK, if any.
     last: Option<u32>,
-    /// Number and hash of the last message that was applied: copies of it are acknowledged again.
+    /// Sequence number and SHA-256 hash of the last applied PUSH, used to acknowledge its
+    /// retransmissions.
     applied: Option<(u32, [u8; 32])>,
-    /// End of its lifetime, or when it was deleted.
+    /// Time at which the KEK expires or was deleted.
     end: Instant,
-    /// It takes no new messages.
+    /// Whether the KEK was deleted. New messages under a deleted KEK are rejected.
     deleted: bool,
 }
 
 impl Held {
-    /// A KEK by its policy and keys; `inherited` verifies when the keys do not say what does.
+    /// Creates the state for a KEK from its policy and keys. Uses `inherited` to verify signatures
+    /// if `keys` has no signature key.
     fn new(
         now: Instant,
         policy: &KekPolicy,
@@ -82,10 +88,10 @@ impl Held {
 }
 
 impl Receiver {
-    /// The receiver of the group that `registration` joined; `None` when the group is not rekeyed.
+    /// Creates a receiver from a completed registration. Returns `None` if the group has no KEK.
     ///
     /// # Errors
-    /// [`PushError::Setup`] when the KEK cannot be used.
+    /// [`PushError::Setup`] if the KEK is unusable.
     pub fn from_registration(
         now: Instant,
         registration: &Registration,
@@ -99,11 +105,11 @@ impl Receiver {
         Ok((!receiver.keks.is_empty()).then_some(receiver))
     }
 
-    /// Takes over a newer registration of the same group. A KEK that is known keeps the number it has reached, and stays deleted: a
-    /// registration that raced with a rekey cannot turn it back.
+    /// Applies a newer registration for the same group. A known KEK keeps its sequence number and
+    /// deleted flag, so a registration that raced with a rekey cannot roll back the replay state.
     ///
     /// # Errors
-    /// [`PushError::Setup`]; the receiver is unchanged.
+    /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
     pub fn handle_registration(
         &mut self,
         now: Instant,
@@ -113,7 +119,8 @@ impl Receiver {
             return Ok(());
         };
         let mut held = Held::new(now, policy, keys, None).map_err(PushError::Setup)?;
-        // Zero is before the first message, and some begin to count with it.
+        // Treat sequence number 0 as "no PUSH yet", because some key servers number their first
+        // PUSH 0.
         held.last = registration.sequence.filter(|sequence| *sequence > 0);
         if let Some(index) = self.position(held.kek.spi) {
             let known = self.keks.remove(index);
@@ -127,20 +134,22 @@ impl Receiver {
         Ok(())
     }
 
-    /// How far the rekeys have come; `None` without any KEK.
+    /// Returns the current position in the rekey sequence, or `None` if there is no KEK.
     pub fn progress(&self) -> Option<Position> {
         let newest = self.keks.last()?;
         Some(Position(newest.kek.spi, newest.last))
     }
 
-    /// Whether the KEK of `registration` is held here, with the same key.
+    /// Returns whether the receiver already has the KEK of `registration`, with the same key.
     pub fn knows(&self, registration: &Registration) -> bool {
         self.held_for(registration).is_some()
     }
 
-    /// Whether more arrived here than `registration` knows of: a message under its KEK, or a successor of that. When
-    /// [`Self::progress`] has changed since the registration was asked for, a rekey has overtaken the answer; else the key
-    /// server went back.
+    /// Returns whether the receiver has seen a later PUSH or a newer KEK than `registration`
+    /// reflects.
+    ///
+    /// If so, and [`Self::progress`] has changed since the registration started, a rekey overtook
+    /// the registration response. If it has not changed, the key server's state was rolled back.
     pub fn is_ahead_of(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|held| held.kek.spi);
         self.held_for(registration).is_some_and(|held| {
@@ -154,8 +163,9 @@ impl Receiver {
         held.kek.matches(&keys.iv_and_key).then_some(held)
     }
 
-    /// What a message wants protected that [`Self::handle`] has just refused as [`PushError::Unreadable`] or
-    /// [`PushError::Content`]: it may not leave unencrypted.
+    /// Takes the traffic selectors of the PUSH that [`Self::handle`] just rejected with
+    /// [`PushError::Unreadable`] or [`PushError::Content`]. This traffic must not be sent
+    /// unencrypted.
     pub fn take_refused_traffic(&mut self) -> Vec<Traffic> {
         std::mem::take(&mut self.refused)
     }
@@ -171,23 +181,25 @@ impl Receiver {
         self.keks.push(held);
     }
 
-    /// Whether a message (without non-ESP marker) names one of our KEKs; for routing among groups.
+    /// Returns whether `message` (without the non-ESP marker) has the SPI of one of this receiver's
+    /// KEKs. Used to dispatch messages to groups.
     pub fn owns(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| self.position(header.cookies.spi()).is_some())
     }
 
-    /// Forgets KEKs that ended a while ago.
+    /// Removes expired and deleted KEKs whose retention period has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.keks.retain(|held| !held.is_over(now));
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let end = self.keks.iter().map(|held| held.end).min()?;
         Some((end + AFTER_ITS_END, "end of a KEK"))
     }
 
-    /// The newest KEK in force, and when it ends: the member must have another one or register again by then.
+    /// Returns the SPI and expiry time of the newest KEK that is not deleted. The member must
+    /// receive a new KEK or register again before that time.
     pub fn current(&self) -> Option<(RekeySpi, Instant)> {
         let newest = self.keks.iter().rev().find(|held| !held.deleted)?;
         Some((newest.kek.spi, newest.end))

@@ -1,6 +1,7 @@
-//! Builds the datagram of a PUSH (RFC 6407 §4).
+//! Builds GROUPKEY-PUSH datagrams (RFC 6407 §4).
 //!
-//! A key server builds once, commits the octets and sends exactly those, however often and from wherever.
+//! A key server builds each PUSH once and commits the bytes. Every transmission, from any key
+//! server, uses exactly those bytes.
 
 use gikev2::Entropy;
 use gikev2::wire::WriteError;
@@ -14,34 +15,34 @@ use crate::wire::{
     PayloadType,
 };
 
-/// What a PUSH says.
+/// Content of a PUSH to be built.
 pub struct PushMessage<'a> {
-    /// Its number: 1 for the first message of a KEK, then one more each.
+    /// Sequence number, which starts at 1 for each KEK and increases by one per message.
     pub sequence: u32,
     /// TEKs and KEKs to delete.
     pub deletes: &'a [Delete],
-    /// New policy with its keys. What stays may be left out or repeated.
+    /// New policy and its keys. Unchanged SAs may be omitted or repeated.
     pub update: Option<(&'a GroupPolicy, &'a KeyDownload)>,
 }
 
-/// Why a message could not be built.
+/// An error from building a PUSH.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The keys do not fit the policy; names the rule they break.
+    /// The keys do not match the policy. Contains the violated rule.
     #[error("the keys of a rekey do not fit: {0}")]
     Keys(&'static str),
-    /// A payload does not fit its format, or the message a datagram.
+    /// A payload cannot be encoded, or the message is too large for a datagram.
     #[error("the message cannot be written: {0}")]
     Write(#[from] WriteError),
-    /// The signature could not be made.
+    /// Signing failed.
     #[error("the message cannot be signed")]
     Sign(#[from] SignatureError),
 }
 
-/// Builds the datagram of `message` under `kek`, without non-ESP marker.
+/// Signs `message`, encrypts it with `kek` and returns the datagram without the non-ESP marker.
 ///
 /// # Errors
-/// See [`BuildError`]; nothing is secret in it.
+/// See [`BuildError`]. Errors contain no secrets.
 pub fn build(
     message: &PushMessage<'_>,
     kek: &Kek,
@@ -58,8 +59,8 @@ pub fn build(
         flags: ENCRYPTED,
         message_id: 0,
     };
-    // The length in the signed header counts the signature but no padding: RFC 6407 §4 leaves it open, and the reference
-    // implementation does so.
+    // The length in the signed header includes the signature but not the padding. RFC 6407 §4
+    // leaves this unspecified, so follow the reference implementation.
     let length = HEADER_LENGTH.saturating_add(chain.octets().len());
     let signed = chain.octets().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(

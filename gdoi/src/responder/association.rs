@@ -1,4 +1,4 @@
-//! One phase 1 association of a key server.
+//! Per-SA state of the responder.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,68 +14,68 @@ use crate::phase1::keys::{Exchanged, Keys};
 use crate::phase1::{Method, Phase1, Proposal};
 use crate::wire::{Cookies, GroupPolicy};
 
-/// Shortest pause between two repetitions of an answer.
+/// Minimum interval between retransmissions of a response.
 const REPETITION_PAUSE: Duration = Duration::from_millis(100);
 
-/// One association, half-open or up.
+/// A half-open or established phase 1 SA.
 pub(super) struct Association {
     pub(super) cookies: Cookies,
-    /// Source of the first message, under which it is counted.
+    /// Source address of main mode message 1, used for the per-source limit.
     pub(super) source: SocketAddr,
-    /// When it began.
+    /// Creation time of the SA.
     pub(super) since: Instant,
-    /// The way of the last message that was accepted.
+    /// Reply path of the last accepted message.
     pub(super) arrival: Arrival,
     pub(super) state: State,
-    /// The last one of main mode.
+    /// Last main mode request and its cached response.
     pub(super) request: Request,
-    /// When it ends if nothing happens.
+    /// Time at which the SA is removed unless there is further activity.
     pub(super) deadline: Instant,
 }
 
-/// Where an association stands.
+/// State of a phase 1 SA at the responder.
 pub(super) enum State {
-    /// Message 2 is sent.
+    /// Main mode message 2 was sent.
     Chosen(Chosen),
-    /// Message 4 is sent.
+    /// Main mode message 4 was sent.
     Exchanged(Box<Unproven>),
-    /// The member proved itself.
+    /// The member is authenticated.
     Established(Box<Established>),
 }
 
-/// What message 3 is read with.
+/// State needed to process main mode message 3.
 pub(super) struct Chosen {
     /// Body of the member's SA payload.
     pub(super) offer: Vec<u8>,
     pub(super) proposal: Proposal,
     pub(super) method: Method,
-    /// Whether both ends traverse NAT.
+    /// Whether both peers support NAT traversal.
     pub(super) traverses_nat: bool,
 }
 
-/// What message 5 is read with.
+/// State needed to process main mode message 5.
 pub(super) struct Unproven {
     pub(super) proposal: Proposal,
     pub(super) method: Method,
     /// Whether the member is behind a NAT.
     pub(super) behind_nat: bool,
-    /// How many more chains of certificates are looked at.
+    /// Remaining number of certificate chain validations allowed on this SA.
     pub(super) chains_left: u8,
     pub(super) keys: Keys,
     pub(super) exchanged: Exchanged,
     pub(super) iv: Iv,
 }
 
-/// Phase 1 after main mode.
+/// State of an SA after main mode has completed.
 pub(super) struct Established {
     pub(super) proposal: Proposal,
     pub(super) phase1: Phase1,
     pub(super) certificate: Option<PeerCertificate>,
-    /// By message ID.
+    /// GROUPKEY-PULL exchanges, keyed by message ID.
     pub(super) pulls: BTreeMap<u32, Pull>,
 }
 
-/// What names an association where it is counted: a later one is greater.
+/// Key of an SA in the half-open and per-peer tables. Keys sort by creation time.
 pub(super) type Name = (Instant, IkeSpi);
 
 impl Association {
@@ -88,7 +88,8 @@ impl Association {
     }
 }
 
-/// The last request of an exchange, and its answer as soon as there is one, for repetitions.
+/// Hash of the last request in an exchange and its response, if any. Used to handle
+/// retransmissions.
 pub(super) struct Request {
     hash: [u8; 32],
     answer: Vec<u8>,
@@ -96,7 +97,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// A request without an answer yet.
+    /// Records a request that has no response yet.
     pub(super) fn new(message: &[u8]) -> Self {
         Self {
             hash: sha256(&[message]),
@@ -105,18 +106,19 @@ impl Request {
         }
     }
 
-    /// Keeps the answer, and gives it back to be sent.
+    /// Caches `response` and returns it for sending.
     pub(super) fn answer(&mut self, answer: Vec<u8>) -> Vec<u8> {
         self.answer.clone_from(&answer);
         answer
     }
 
-    /// Whether `message` is this request once more.
+    /// Returns whether `message` is a retransmission of the recorded request.
     pub(super) fn is(&self, message: &[u8]) -> bool {
         self.hash == sha256(&[message])
     }
 
-    /// The answer once more, if there is one that was not repeated just now.
+    /// Returns the cached response for retransmission. Returns `None` if there is no response yet
+    /// or it was retransmitted too recently.
     pub(super) fn repeat(&mut self, now: Instant) -> Option<Vec<u8>> {
         let repeated = self.repeated;
         let too_soon = repeated.is_some_and(|last| now < last + REPETITION_PAUSE);
@@ -128,27 +130,27 @@ impl Request {
     }
 }
 
-/// One registration.
+/// State of one GROUPKEY-PULL exchange.
 pub(super) struct Pull {
     pub(super) step: Step,
     /// IV of the next message.
     pub(super) iv: Iv,
-    /// The member's nonce, then both.
+    /// The member's nonce, followed by the key server's nonce once message 2 has been sent.
     pub(super) nonces: Vec<u8>,
-    /// What was offered.
+    /// Group policy sent in message 2.
     pub(super) policy: GroupPolicy,
     pub(super) request: Request,
 }
 
-/// Where a registration stands.
+/// Progress of a GROUPKEY-PULL exchange.
 #[derive(PartialEq, Eq)]
 pub(super) enum Step {
-    /// Message 1 lies with the owner.
+    /// Message 1 was received, and the caller must supply the policy.
     Asked,
-    /// Message 2 is sent.
+    /// Message 2, which carries the policy, was sent.
     Offered,
-    /// Message 3 lies with the owner.
+    /// Message 3 was received, and the caller must supply the keys.
     Accepted,
-    /// Message 4 is sent, or the registration was refused.
+    /// Message 4 was sent, or the registration was rejected.
     Done,
 }

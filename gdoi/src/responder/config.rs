@@ -1,4 +1,4 @@
-//! How a key server's end is set up.
+//! Responder configuration.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,13 +8,18 @@ use gikev2::wire::Identification;
 
 use crate::phase1::{self, Credentials, Proposal};
 
-/// Finds pre-shared keys. In main mode the key is needed before the member can say who it is, so its address must tell.
+/// Pre-shared key lookup by IP address. Main mode needs the key before it can decrypt the member's
+/// identity.
 pub trait PreSharedKeys: Send + Sync {
-    /// The key shared with whoever is at `address`. Behind a NAT that is the translator's.
+    /// Returns the pre-shared key for the peer at `address`. For a peer behind a NAT, `address` is
+    /// the translated address.
     fn key(&self, address: IpAddr) -> Option<&Secret>;
 
-    /// Whether the member that proved this key may call itself `identity`. Without more only its address: with one key for
-    /// several members, each could be any of them. A member behind a NAT that may not is known by `address` instead.
+    /// Returns whether a member that authenticated with the key for `address` may use `identity`.
+    ///
+    /// By default only the address itself is allowed, because members that share a key could
+    /// otherwise impersonate each other. If the identity of a member behind a NAT is not allowed,
+    /// that member is identified by `address` instead.
     fn may_be(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::is_address_of(identity, address)
     }
@@ -22,21 +27,22 @@ pub trait PreSharedKeys: Send + Sync {
 
 /// Configuration of a [`super::Responder`].
 pub struct Config {
-    /// Who we are to members with a pre-shared key; `None` is the address that the member speaks to.
+    /// Identity presented to members that use a pre-shared key. Defaults to the local address that
+    /// the member contacted.
     pub identity: Option<Identification>,
     /// Pre-shared keys of members.
     pub pre_shared_keys: Box<dyn PreSharedKeys>,
-    /// Our certificate and the authorities whose members we accept; `None` refuses certificates. See
-    /// [`super::Responder::set_unix_time`].
+    /// Local certificate and the CAs trusted for members. `None` disables certificate
+    /// authentication. See [`super::Responder::set_unix_time`].
     pub certificate: Option<Credentials>,
-    /// What may protect phase 1.
+    /// Accepted phase 1 proposals.
     pub proposals: Vec<Proposal>,
-    /// Caps and times.
+    /// Resource limits and timeouts.
     pub limits: Limits,
 }
 
 impl Config {
-    /// A configuration with defaults for everything but the keys.
+    /// Creates a default configuration with the given pre-shared keys.
     pub fn new(pre_shared_keys: Box<dyn PreSharedKeys>) -> Self {
         Self {
             identity: None,
@@ -48,21 +54,22 @@ impl Config {
     }
 }
 
-/// Caps and times that keep a key server answering under load. IKEv1 keeps state from the first message on, and a source address
-/// proves nothing before the third.
+/// Resource limits and timeouts that keep a key server responsive under load. IKEv1 allocates state
+/// on message 1, but the source address may be spoofed until message 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Most associations whose member has not proven anything yet.
+    /// Maximum number of half-open (unauthenticated) SAs.
     pub half_open: usize,
-    /// Most of them from one source: an IPv4 address or an IPv6 network of 64 bits.
+    /// Maximum number of half-open SAs per IPv4 source address or IPv6 /64 prefix.
     pub half_open_per_source: usize,
-    /// How long an association may stay half-open.
+    /// Maximum time that an SA may stay half-open.
     pub half_open_lifetime: Duration,
-    /// Most associations that are up.
+    /// Maximum number of established SAs.
     pub associations: usize,
-    /// Most of them of one identity; the next one takes the place of the oldest.
+    /// Maximum number of established SAs per identity. At the limit, a new SA evicts that
+    /// identity's oldest SA.
     pub associations_per_peer: usize,
-    /// How long an association may be idle before we delete it.
+    /// Idle time after which an established SA is deleted.
     pub idle: Duration,
 }
 

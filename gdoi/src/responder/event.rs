@@ -1,4 +1,4 @@
-//! What the responder tells its owner, and how answers fail.
+//! Events and errors reported by the responder.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use gikev2::wire::{Identification, IkeSpi, WriteError};
 use crate::phase1::{ProofError, Proposal};
 use crate::wire::{ExchangeType, WireError};
 
-/// Names one registration. It goes stale when its association ends.
+/// Handle to a registration. It becomes stale when the phase 1 SA is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RegistrationHandle {
     pub(super) association: AssociationHandle,
@@ -16,71 +16,72 @@ pub struct RegistrationHandle {
 }
 
 impl RegistrationHandle {
-    /// The association that the registration came over.
+    /// Returns the phase 1 SA that carries this registration.
     pub fn association(self) -> AssociationHandle {
         self.association
     }
 }
 
-/// Names one phase 1 association of this responder.
+/// Handle to a phase 1 SA of this responder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AssociationHandle(pub(super) IkeSpi);
 
-/// Something the owner of the responder has to know or decide.
+/// An event that the responder reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// An authenticated member asks for the policy of a group. Answer with [`super::Responder::offer`] or
-    /// [`super::Responder::refuse`], and change nothing yet: the message may be an old one.
+    /// An authenticated member requests a group's policy. Respond with [`super::Responder::offer`]
+    /// or [`super::Responder::reject`]. Do not change group state yet, because the request may be a
+    /// replay.
     Registration {
-        /// Names the registration in the answer.
+        /// Handle to pass back when responding.
         handle: RegistrationHandle,
-        /// What is asked, by whom.
+        /// The requesting member and the requested group.
         request: Box<RegistrationRequest>,
     },
-    /// The member accepts the policy, and is there. Admit it, and answer with [`super::Responder::deliver`] or
-    /// [`super::Responder::refuse`].
+    /// The member accepted the policy, which also proves liveness. Admit it and call
+    /// [`super::Responder::deliver`], or call [`super::Responder::reject`].
     Accepted {
-        /// Names the registration in the answer.
+        /// Handle to pass back when responding.
         handle: RegistrationHandle,
-        /// How many Sender-IDs it wants: at least one.
+        /// Number of Sender-IDs requested, at least one.
         sender_ids: u16,
     },
-    /// An association that was up is gone.
+    /// An established SA was removed.
     Closed {
-        /// Which one.
+        /// Handle of the removed SA.
         association: AssociationHandle,
-        /// Whose it was.
+        /// Identity of the SA's peer.
         identity: Identification,
     },
-    /// Something was refused; for the audit trail. The peer hears nothing.
+    /// A message was rejected. This event is for the audit trail; the peer is not notified.
     Rejected {
-        /// Where it came from. Not proven for anything before authentication.
+        /// Source address of the message. It may be spoofed if the peer is not yet authenticated.
         remote: SocketAddr,
-        /// The proven identity, when the message got that far.
+        /// Identity of the peer, if it was authenticated.
         identity: Option<Identification>,
-        /// Why.
+        /// Reason for the rejection.
         reason: RejectReason,
     },
 }
 
-/// A member's wish to join a group, after its identity was proven.
+/// An authenticated member's request to join a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationRequest {
-    /// The proven identity.
+    /// Authenticated identity of the member.
     pub identity: Identification,
-    /// The certificate that proved it; `None` with a pre-shared key.
+    /// The member's certificate, or `None` if it authenticated with a pre-shared key.
     pub certificate: Option<PeerCertificate>,
-    /// The group asked for: a number or an address.
+    /// Requested group, identified by a number or an address.
     pub group: Identification,
-    /// What protects phase 1.
+    /// Algorithms of the phase 1 SA.
     pub proposal: Proposal,
-    /// Our address and port.
+    /// Local address and port.
     pub local: SocketAddr,
-    /// The member's address and port: where unicast rekeys go.
+    /// The member's address and port, which are the destination of unicast rekeys.
     pub remote: SocketAddr,
 }
 
-/// Why the responder refused something.
+/// Reason why the responder rejected a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
     /// The message cannot be parsed, or has the wrong payloads.
@@ -89,41 +90,42 @@ pub enum RejectReason {
     /// There is no pre-shared key for the address.
     #[error("no pre-shared key for this address")]
     UnknownAddress,
-    /// The peer proves itself by certificate, and we cannot.
+    /// The peer proposes certificate authentication, but the key server has no RSA certificate.
     #[error("the peer wants certificates, and this key server has none with an RSA key")]
     NoCertificate,
-    /// None of the algorithms is acceptable.
+    /// None of the peer's proposals is acceptable.
     #[error("no proposal chosen")]
     NoProposalChosen,
-    /// The public value is not valid in its group.
+    /// The peer's Diffie-Hellman public value is invalid.
     #[error("invalid key exchange data")]
     KeyExchange,
-    /// There are too many half-open associations.
+    /// The limit on half-open SAs was reached.
     #[error("too many half-open associations")]
     HalfOpenLimit,
-    /// There are too many associations.
+    /// The limit on established SAs was reached.
     #[error("too many associations")]
     AssociationLimit,
-    /// The association has served for too many exchanges.
+    /// The SA has reached its limit on the number of exchanges.
     #[error("too many exchanges over one association")]
     ExchangeLimit,
-    /// The peer has another pre-shared key, or somebody changed the message.
+    /// The peer uses a different pre-shared key, or the message was modified in transit.
     #[error("authentication failed: another pre-shared key?")]
     Authentication,
     /// The peer's certificate or signature is not acceptable.
     #[error("authentication failed: {0}")]
     Certificate(ProofError),
-    /// The peer's address may not have the identity.
+    /// The claimed identity is not allowed for the peer's address.
     #[error("the identity does not belong to the address")]
     Identity,
-    /// An exchange that we do not have: aggressive mode gives the pre-shared key away to whoever listens and searches.
+    /// The exchange type is not supported. Aggressive mode would expose the pre-shared key to
+    /// offline dictionary attacks.
     #[error("{0} is not accepted")]
     Exchange(ExchangeType),
 }
 
 impl RejectReason {
     gikev2::labels! {
-        /// A fixed word for metrics.
+        /// Returns a stable metric label for this reason.
         label {
             Self::Malformed(_) => "malformed",
             Self::UnknownAddress => "unknown_address",
@@ -141,16 +143,16 @@ impl RejectReason {
     }
 }
 
-/// An answer that could not be given.
+/// An error from responding to a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
-    /// The registration waits for another answer, or its association is gone.
+    /// The registration expects a different response, or its SA no longer exists.
     #[error("the registration does not wait for this answer")]
     Stale,
-    /// The keys do not fit the policy that was offered; names the rule they break.
+    /// The keys do not match the offered policy. Contains the violated rule.
     #[error("the keys cannot be delivered: {0}")]
     Keys(&'static str),
-    /// Policy or keys cannot be written.
+    /// The policy or the keys cannot be encoded.
     #[error("the answer cannot be written: {0}")]
     Encoding(#[from] WriteError),
 }

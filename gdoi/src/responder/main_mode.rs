@@ -1,4 +1,5 @@
-//! Main mode at the key server (RFC 2409 §5.4). The member repeats what is not answered, so nothing is repeated here but answers.
+//! Responder side of IKEv1 main mode (RFC 2409 §5.4). The member drives retransmission; the
+//! responder only resends its response when a request is repeated.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,11 +17,12 @@ use crate::phase1::nat::{self, Discovery};
 use crate::phase1::{self, Method, NONCE_LENGTH, Phase1};
 use crate::wire::{Chain, Cookies, Header, PayloadType, Phase1Offer};
 
-/// Most chains of certificates that are looked at for one association: each costs signatures, and its sender has proven nothing.
+/// Maximum number of certificate chain validations per SA. Each one costs signature verifications
+/// on behalf of an unauthenticated peer.
 const MOST_CHAINS: u8 = 4;
 
 impl Responder {
-    /// Takes in message 1.
+    /// Processes main mode message 1.
     pub(super) fn handle_opening(
         &mut self,
         turn: &mut Turn<'_>,
@@ -64,7 +66,8 @@ impl Responder {
             })
             .and_then(|()| phase1::push_vendor_ids(&mut chain, chosen.traverses_nat))
             .and_then(|()| clear_header(cookies, header).write_clear(&chain));
-        // What was read from one datagram fits another.
+        // Encoding should not fail, because the response echoes a part of a request that fit in one
+        // datagram.
         let answer = answer.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = Request::new(message);
         self.transmit(arrival, request.answer(answer));
@@ -84,8 +87,11 @@ impl Responder {
         Ok(())
     }
 
-    /// What we take of message 1 from `address`, and the SA of our answer. Routers offer all that they have for any peer, so a
-    /// key for the address goes before certificates.
+    /// Selects a proposal and authentication method from message 1. Returns the new state and the
+    /// SA payload for the response.
+    ///
+    /// Routers offer all their methods to every peer, so a pre-shared key configured for `address`
+    /// takes precedence over certificates.
     fn choose(
         &self,
         address: IpAddr,
@@ -142,7 +148,7 @@ impl Responder {
         let mut number = [0; 8];
         entropy.fill(&mut number);
         let mut number = u64::from_be_bytes(number);
-        // Zero stands for a cookie that is not known yet.
+        // Skip cookies that are in use, and zero, which means "not yet known".
         while number == 0
             || self
                 .associations
@@ -153,7 +159,8 @@ impl Responder {
         IkeSpi(number.to_be_bytes())
     }
 
-    /// Takes in message 3 or 5, whichever is next, or a repetition of the last one.
+    /// Processes the next expected main mode message (3 or 5), or a retransmission of the last
+    /// request.
     pub(super) fn handle_main_mode(
         &mut self,
         turn: &mut Turn<'_>,
@@ -191,7 +198,7 @@ impl Responder {
                     Err(reason) => (State::Exchanged(unproven), Err(reason)),
                 }
             }
-            // An old message.
+            // Main mode has completed, so ignore this stale message.
             state @ State::Established(_) => {
                 association.state = state;
                 return association;
@@ -209,7 +216,7 @@ impl Responder {
         association
     }
 
-    /// Answers message 3 with message 4.
+    /// Processes main mode message 3 and builds message 4.
     fn exchange(
         &mut self,
         turn: &mut Turn<'_>,
@@ -270,7 +277,8 @@ impl Responder {
         Ok((answer, unproven))
     }
 
-    /// Counts an association whose member has just proven itself among those that are up.
+    /// Moves a newly authenticated SA from the half-open table to the per-peer table. Evicts the
+    /// peer's oldest SA if the peer exceeds its limit.
     pub(super) fn count_proven(&mut self, turn: &mut Turn<'_>, association: &mut Association) {
         self.half_open
             .remove(association.source.ip(), association.name());
@@ -286,7 +294,7 @@ impl Responder {
     }
 }
 
-/// The header of the answer in clear to a request.
+/// Returns the header for an unencrypted response to `request`.
 fn clear_header(cookies: Cookies, request: &Header) -> Header {
     Header {
         cookies,

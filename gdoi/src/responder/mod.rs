@@ -1,8 +1,9 @@
-//! The key server's end of registrations: every phase 1 association of one key server, and the GROUPKEY-PULLs over them
-//! (RFC 6407 §3).
+//! The key server side of registrations. Manages all phase 1 SAs of one key server and the
+//! GROUPKEY-PULL exchanges on them (RFC 6407 §3).
 //!
-//! Whether a member may join, and what it gets, is decided by the owner alone, in two steps: [`Event::Registration`] asks for the
-//! policy and [`Event::Accepted`] for the keys. No answer leaves before the owner has spoken, so it can commit first.
+//! The caller authorizes members and supplies their data in two steps: [`Event::Registration`]
+//! requests the policy and [`Event::Accepted`] requests the keys. No response is sent until the
+//! caller provides it, so the caller can commit its state first.
 
 mod association;
 mod config;
@@ -32,24 +33,25 @@ use crate::wire::{ExchangeType, Header};
 
 use association::{Association, Name, State};
 
-/// All phase 1 associations of a key server.
+/// State machine for all phase 1 SAs of a key server.
 pub struct Responder {
     config: Config,
-    /// The wall clock in seconds.
+    /// Current Unix time in seconds.
     unix_time: u64,
-    /// By the cookie that we chose.
+    /// Phase 1 SAs, keyed by responder cookie.
     associations: BTreeMap<IkeSpi, Association>,
-    /// The same by source and cookie of the first message, to recognise its repetitions.
+    /// Responder cookies, keyed by source address and initiator cookie. Used to detect
+    /// retransmissions of main mode message 1.
     by_opening: BTreeMap<(SocketAddr, IkeSpi), IkeSpi>,
     half_open: HalfOpen<Name>,
-    /// Those that are up.
+    /// Established SAs, grouped by peer identity.
     peers: Peers<Name>,
     timers: BTreeSet<(Instant, IkeSpi)>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
-/// Whether an association lives on.
+/// Whether to keep or remove an SA after processing an input.
 #[derive(PartialEq, Eq)]
 enum Fate {
     Keep,
@@ -57,7 +59,7 @@ enum Fate {
 }
 
 impl Responder {
-    /// A responder without any association.
+    /// Creates a responder with no SAs.
     pub fn new(config: Config) -> Self {
         Self {
             config,
@@ -72,27 +74,28 @@ impl Responder {
         }
     }
 
-    /// Replaces the pre-shared keys: every main mode from now on uses them. Associations that are up go on.
+    /// Replaces the pre-shared keys for future main mode exchanges. Established SAs are unaffected.
     pub fn set_pre_shared_keys(&mut self, pre_shared_keys: Box<dyn PreSharedKeys>) {
         self.config.pre_shared_keys = pre_shared_keys;
     }
 
-    /// Replaces our certificate and the authorities: every proof from now on is judged by them.
+    /// Replaces the local certificate and trust anchors for future authentications.
     pub fn set_certificate(&mut self, certificate: Option<Credentials>) {
         self.config.certificate = certificate;
     }
 
-    /// Replaces the limits, for associations that begin from now on.
+    /// Replaces the limits for new SAs.
     pub fn set_limits(&mut self, limits: Limits) {
         self.config.limits = limits;
     }
 
-    /// Says what the wall clock shows, in seconds, before datagrams are taken in. Until then no certificate is valid.
+    /// Sets the Unix time in seconds for certificate validation. Call this before processing
+    /// datagrams; all certificates are rejected until it is set.
     pub fn set_unix_time(&mut self, unix_time: u64) {
         self.unix_time = unix_time;
     }
 
-    /// Takes a datagram in that arrived at our address `local` from `remote`.
+    /// Processes a datagram received on `local` from `remote`.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -117,7 +120,7 @@ impl Responder {
             }
             return;
         }
-        // The pre-shared key belongs to the address, so another one is another peer.
+        // Require the same source address, because pre-shared keys are bound to addresses.
         let cookie = header.cookies.responder;
         let belongs = self.associations.get(&cookie).is_some_and(|association| {
             association.cookies == header.cookies && association.source.ip() == remote.ip()
@@ -141,7 +144,7 @@ impl Responder {
         self.settle(association, fate);
     }
 
-    /// Takes in a message of an exchange after main mode.
+    /// Processes a GROUPKEY-PULL or Informational message on an established SA.
     fn handle_protected(
         &mut self,
         turn: &mut Turn<'_>,
@@ -177,7 +180,7 @@ impl Responder {
         fate
     }
 
-    /// Does what is due at `now`: members of idle associations are told that these end.
+    /// Removes the SAs that have timed out at `now`, and sends a Delete for each established one.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         while let Some(&(due, cookie)) = self.timers.first()
             && due <= now
@@ -186,7 +189,7 @@ impl Responder {
         }
     }
 
-    /// Deletes an association, telling the member once.
+    /// Removes an SA and sends a single Delete to the member.
     pub fn close(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
         self.end(association.0, entropy);
     }
@@ -203,23 +206,23 @@ impl Responder {
         self.settle(association, Fate::Remove);
     }
 
-    /// The next datagram to send.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next thing to tell the owner.
+    /// Returns the next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns when [`Self::handle_timeout`] must next be called, and the name of the timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let (due, _) = self.timers.first()?;
         Some((*due, "phase 1"))
     }
 
-    /// How many associations there are, and how many of them are half-open.
+    /// Returns the total number of SAs and the number of half-open SAs.
     pub fn association_counts(&self) -> (usize, usize) {
         (self.associations.len(), self.half_open.total())
     }
@@ -241,14 +244,16 @@ impl Responder {
         });
     }
 
-    /// Takes an association out of the table for one step; [`Self::settle`] puts it back.
+    /// Removes an SA from the table for processing. Pass it to [`Self::apply_disposition`]
+    /// afterwards.
     fn take(&mut self, cookie: IkeSpi) -> Option<Association> {
         let association = self.associations.remove(&cookie)?;
         self.timers.remove(&(association.deadline, cookie));
         Some(association)
     }
 
-    /// Puts an association into the table, or forgets it: its keys are wiped here.
+    /// Inserts the SA into the table or drops it, depending on `disposition`. Dropping zeroizes its
+    /// keys.
     fn settle(&mut self, association: Association, fate: Fate) {
         let cookie = association.cookies.responder;
         if fate == Fate::Keep {

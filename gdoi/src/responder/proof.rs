@@ -1,4 +1,4 @@
-//! Messages 5 and 6 of main mode at the key server: who the member is, and who we are.
+//! Responder side of mutual authentication in main mode messages 5 and 6.
 
 use gikev2::crypto::PeerCertificate;
 use gikev2::wire::Identification;
@@ -11,18 +11,18 @@ use crate::phase1::keys::Role;
 use crate::phase1::main_mode::{proof_message, read_proof};
 use crate::wire::{ExchangeType, Header};
 
-/// What comes of a good message 5.
+/// Result of successfully verifying main mode message 5.
 pub(super) struct Proven {
     pub(super) identity: Identification,
     pub(super) certificate: Option<PeerCertificate>,
-    /// Message 6.
+    /// Main mode message 6, ready to send.
     pub(super) answer: Vec<u8>,
-    /// The last block of main mode.
+    /// Last ciphertext block of main mode.
     pub(super) last: Iv,
 }
 
 impl Responder {
-    /// Answers message 5 with message 6, when it proves an identity.
+    /// Authenticates the member from main mode message 5 and builds message 6.
     pub(super) fn check_proof(
         &self,
         turn: &mut Turn<'_>,
@@ -45,7 +45,8 @@ impl Responder {
         message: &[u8],
     ) -> Result<Proven, RejectReason> {
         let (keys, exchanged, iv) = (&unproven.keys, &unproven.exchanged, unproven.iv);
-        // With another pre-shared key the message decrypts to anything, so what is wrong with it says nothing.
+        // A wrong pre-shared key decrypts the message to garbage, so treat parse errors as
+        // authentication failures.
         let proven = read_proof(keys, Role::Initiator, exchanged, iv, header, message);
         let proven = proven.ok().flatten();
         let (claimed, last) = proven.ok_or(RejectReason::Authentication)?;
@@ -53,7 +54,8 @@ impl Responder {
         let identity = if self.config.pre_shared_keys.may_be(address, &claimed) {
             claimed
         } else if unproven.behind_nat {
-            // The key proves the translator's address. With what the member says it could take the place of any other.
+            // The pre-shared key authenticates only the NAT's address. Trusting the claimed
+            // identity would let the member impersonate any other member.
             Identification::address(address)
         } else {
             return Err(RejectReason::Identity);
@@ -70,7 +72,8 @@ impl Responder {
         })
     }
 
-    /// We sign nothing before the member has proven itself.
+    /// Verifies the member's certificate and signature. The key server signs message 6 only after
+    /// this succeeds.
     fn check_signature(
         &self,
         turn: &mut Turn<'_>,

@@ -1,4 +1,5 @@
-//! GROUPKEY-PULL at the key server (RFC 6407 §3): policy when it is asked for, keys when the member has accepted.
+//! Key server side of GROUPKEY-PULL (RFC 6407 §3): sends the policy on request, and the keys once
+//! the member has accepted the policy.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use crate::wire::{
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl Responder {
-    /// Takes in message 1 or 3, or a repetition. Answers whether it was authentic.
+    /// Processes GROUPKEY-PULL message 1 or 3, or a retransmission. Returns whether the message was
+    /// new and authentic.
     pub(super) fn handle_pull(
         &mut self,
         turn: &mut Turn<'_>,
@@ -38,7 +40,7 @@ impl Responder {
         })
     }
 
-    /// Message 1: nonce and group.
+    /// Processes message 1, which carries the nonce and the group ID.
     fn handle_request(
         &mut self,
         established: &mut Established,
@@ -51,7 +53,8 @@ impl Responder {
         }
         let opened = established.phase1.open_first(header, message);
         let opened = opened.ok_or(RejectReason::Authentication)?;
-        // Repetitions of a request that cannot be read are passed over.
+        // Record the exchange as done before parsing, so that retransmissions of a malformed
+        // request are ignored.
         let pull = established.pulls.entry(header.message_id).or_insert(Pull {
             step: Step::Done,
             iv: opened.next_iv,
@@ -83,7 +86,7 @@ impl Responder {
         Ok(true)
     }
 
-    /// Message 3: the member accepts.
+    /// Processes message 3, in which the member accepts the policy.
     fn handle_acceptance(
         &mut self,
         turn: &mut Turn<'_>,
@@ -124,10 +127,11 @@ impl Responder {
         Ok(true)
     }
 
-    /// Answers [`Event::Registration`] with the group's policy, as it will be when the member has accepted it.
+    /// Responds to [`Event::Registration`] with the group policy that will apply once the member
+    /// accepts it.
     ///
     /// # Errors
-    /// [`AnswerError::Stale`], [`AnswerError::Encoding`].
+    /// [`RespondError::Stale`] or [`RespondError::Encoding`].
     pub fn offer(
         &mut self,
         handle: RegistrationHandle,
@@ -150,11 +154,12 @@ impl Responder {
         Ok(())
     }
 
-    /// Answers [`Event::Accepted`] with the keys of the policy that was offered. `sequence` is the number of the last PUSH, 0
-    /// before the first; it is sent when the policy has a KEK.
+    /// Responds to [`Event::Accepted`] with the keys for the offered policy. `sequence` is the
+    /// sequence number of the last PUSH, or 0 if none was sent yet. It is included only if the
+    /// policy has a KEK.
     ///
     /// # Errors
-    /// [`AnswerError`]; after [`AnswerError::Keys`] the registration still waits.
+    /// See [`RespondError`]. After [`RespondError::Keys`], the registration is still pending.
     pub fn deliver(
         &mut self,
         handle: RegistrationHandle,
@@ -175,11 +180,13 @@ impl Responder {
         Ok(())
     }
 
-    /// Refuses a registration at either step. Without `notification` the member hears nothing, and goes on to its next key server
-    /// after its time is over; [`NotifyType::INVALID_ID_INFORMATION`] says that there is no such group.
+    /// Rejects a registration that is waiting for the policy or the keys.
+    ///
+    /// If `notification` is `None`, nothing is sent, and the member times out and tries its next
+    /// key server. Use [`NotifyType::INVALID_ID_INFORMATION`] for an unknown group.
     ///
     /// # Errors
-    /// [`AnswerError::Stale`], [`AnswerError::Encoding`].
+    /// [`RespondError::Stale`] or [`RespondError::Encoding`].
     pub fn refuse(
         &mut self,
         handle: RegistrationHandle,
@@ -205,7 +212,7 @@ fn handle(header: &Header) -> RegistrationHandle {
     }
 }
 
-/// A registration with what is needed to answer it.
+/// A pending registration, together with the SA state needed to respond to it.
 struct Open<'a> {
     message_id: u32,
     phase1: &'a mut Phase1,
@@ -213,7 +220,7 @@ struct Open<'a> {
     pull: &'a mut Pull,
 }
 
-/// The registration, when it waits for an answer at one of `steps`.
+/// Looks up the registration for `handle`. Fails unless the registration is in one of `states`.
 fn open<'a>(
     associations: &'a mut BTreeMap<IkeSpi, Association>,
     handle: RegistrationHandle,
@@ -236,7 +243,7 @@ fn open<'a>(
 }
 
 impl Open<'_> {
-    /// The next message of the exchange.
+    /// Hashes and encrypts the next message of the exchange, and advances the IV.
     fn seal(&mut self, content: &Chain) -> Result<Vec<u8>, WriteError> {
         let Pull { iv, nonces, .. } = &*self.pull;
         let (protection, id) = (&self.phase1.protection, self.message_id);
@@ -245,7 +252,8 @@ impl Open<'_> {
         Ok(message)
     }
 
-    /// Goes on to `step`, and keeps the answer for repetitions. Gives it back with its way.
+    /// Moves to `state` and caches `response` for retransmission. Returns the reply path and the
+    /// response.
     fn answer(self, step: Step, answer: Vec<u8>) -> (Arrival, Vec<u8>) {
         self.pull.step = step;
         (self.arrival, self.pull.request.answer(answer))

@@ -1,5 +1,7 @@
-//! Attributes (RFC 2408 §3.3). Some implementations write a number as two octets that another writes with a length: either form
-//! is taken. Values are borrowed, since some are keys.
+//! ISAKMP data attributes (RFC 2408 §3.3).
+//!
+//! Numbers are accepted in both the short (TV) and the long (TLV) format, because implementations
+//! differ. Values are borrowed rather than copied, because some are keys.
 
 use gikev2::wire::attribute::SHORT_FORM;
 use gikev2::wire::reader::Reader;
@@ -8,7 +10,7 @@ use gikev2::wire::{Field, ParseError};
 
 use super::error::WireError;
 
-/// One attribute as received.
+/// A received ISAKMP data attribute.
 pub(crate) struct Attribute<'a> {
     pub(super) number: u16,
     pub(super) value: &'a [u8],
@@ -16,7 +18,7 @@ pub(crate) struct Attribute<'a> {
 }
 
 impl Attribute<'_> {
-    /// The value as a number.
+    /// Parses the value as a big-endian integer.
     pub(super) fn as_number(&self, field: &'static str) -> Result<u32, ParseError> {
         let zeros = self.value.iter().take_while(|octet| **octet == 0).count();
         let digits = self.value.get(zeros..).unwrap_or_default();
@@ -28,7 +30,7 @@ impl Attribute<'_> {
         Ok(number.fold(0, |number, octet| number << 8 | u32::from(*octet)))
     }
 
-    /// The error for a value that the attribute cannot have.
+    /// Creates an invalid-value error at this attribute's offset.
     pub(super) fn invalid(
         &self,
         field: &'static str,
@@ -39,14 +41,14 @@ impl Attribute<'_> {
     }
 }
 
-/// The attributes at the end of a structure.
+/// The attribute list at the end of a payload or substructure.
 pub(crate) struct Attributes<'a> {
     all: Vec<Attribute<'a>>,
     offset: usize,
 }
 
 impl<'a> Attributes<'a> {
-    /// Reads attributes up to the end.
+    /// Parses attributes until `reader` is exhausted.
     pub(crate) fn parse(reader: &mut Reader<'a>) -> Result<Self, ParseError> {
         let (start, mut all) = (reader.offset(), Vec::new());
         while !reader.is_empty() {
@@ -74,7 +76,7 @@ impl<'a> Attributes<'a> {
         self.iter().find(|attribute| attribute.number == number)
     }
 
-    /// Refuses attributes that we do not know.
+    /// Returns an error for the first attribute whose type is not `known`.
     pub(super) fn only(
         &self,
         payload: &'static str,
@@ -92,12 +94,12 @@ impl<'a> Attributes<'a> {
         })
     }
 
-    /// The error for an attribute that must be there.
+    /// Creates the error for a missing required attribute.
     pub(super) fn missing(&self, field: &'static str) -> ParseError {
         Field::at(field, self.offset).missing()
     }
 
-    /// The number in an attribute, if it is there.
+    /// Returns the integer value of the attribute with the given type, if present.
     pub(super) fn number(
         &self,
         number: u16,
@@ -110,11 +112,11 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// An attribute whose value is one of a few, and what each of them means.
+/// Definition of an enumerated attribute, which maps wire values to values of `T`.
 pub(crate) struct Choice<T: 'static> {
     number: u16,
     field: &'static str,
-    /// The values, for errors.
+    /// Description of the allowed values, for error messages.
     expected: &'static str,
     values: &'static [(u16, T)],
 }
@@ -134,7 +136,7 @@ impl<T: Copy + PartialEq> Choice<T> {
         }
     }
 
-    /// What the attribute says, if it is there.
+    /// Decodes this attribute from `attributes`, if present.
     pub(crate) fn find(&self, attributes: &Attributes<'_>) -> Result<Option<T>, ParseError> {
         let Some(attribute) = attributes.find(self.number) else {
             return Ok(None);
@@ -147,13 +149,13 @@ impl<T: Copy + PartialEq> Choice<T> {
         }
     }
 
-    /// What the attribute says, which must be there.
+    /// Decodes this attribute from `attributes`, and fails if it is missing.
     pub(crate) fn required(&self, attributes: &Attributes<'_>) -> Result<T, ParseError> {
         let found = self.find(attributes)?;
         found.ok_or_else(|| attributes.missing(self.field))
     }
 
-    /// Writes the attribute; `values` has every value of the type.
+    /// Writes the attribute. Relies on `values` listing every value of `T`.
     pub(crate) fn write(&self, writer: &mut Writer, meaning: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == meaning) {

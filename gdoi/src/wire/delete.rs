@@ -9,24 +9,25 @@ use super::header::Cookies;
 use super::payload::Payload;
 use super::proposal::DOI_GROUP;
 
-/// What is deleted.
+/// A Delete payload, which lists SAs of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delete {
-    /// KEKs; [`RekeySpi::ZERO`] is all of them.
+    /// SPIs of KEKs. [`RekeySpi::ZERO`] means all KEKs.
     Keks(Vec<RekeySpi>),
-    /// TEKs of ESP; [`Spi::ZERO`] is all of them.
+    /// SPIs of ESP TEKs. [`Spi::ZERO`] means all TEKs.
     Teks(Vec<Spi>),
-    /// Phase 1 associations, in an Informational exchange.
+    /// Cookies of phase 1 SAs. Sent in an Informational exchange.
     Associations(Vec<Cookies>),
 }
 
 impl Delete {
-    /// Reads the payload.
+    /// Parses a Delete payload.
     ///
     /// # Errors
-    /// [`WireError::Format`] when protocol and SPI size do not belong together, or the count is not that of the SPIs.
+    /// [`WireError::Format`] if the SPI size is invalid for the protocol, or the SPI count does not
+    /// match the payload length.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
-        /// All SPIs of one kind.
+        /// Reads `count` SPIs of `N` bytes each.
         fn all<const N: usize, T>(
             reader: &mut Reader<'_>,
             count: u16,
@@ -36,7 +37,7 @@ impl Delete {
             (0..count).map(read).collect()
         }
         let mut reader = payload.reader();
-        // Older programs name the DOI of IPsec here.
+        // Ignore the DOI, because older implementations send the IPsec DOI here.
         reader.u32("delete DOI")?;
         let field = reader.field("delete protocol");
         let protocol = reader.u8(field.name)?;
@@ -61,10 +62,10 @@ impl Delete {
         Ok(found)
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] with too many SPIs.
+    /// [`WriteError::TooLong`] if there are too many SPIs.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let (protocol, size, count) = match self {
             Self::Keks(spis) => (0, 16, spis.len()),

@@ -6,21 +6,22 @@ use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{AddressRange, ParseError};
 
-/// Types of one address, a subnet and a range, with the octets of an address, for IPv4 and for IPv6.
+/// Per address family: the ID types for an address, a subnet and a range, and the address length in
+/// bytes.
 const IPV4: ([u8; 3], usize) = ([1, 4, 7], 4);
 const IPV6: ([u8; 3], usize) = ([5, 6, 8], 16);
 
-/// Addresses and a port.
+/// An address range and a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The addresses.
+    /// Address range of the endpoint.
     pub addresses: AddressRange,
-    /// The port; 0 is any.
+    /// Port number, or 0 for any port.
     pub port: u16,
 }
 
 impl Endpoint {
-    /// One address.
+    /// Creates an endpoint with a single address.
     pub fn single(address: IpAddr, port: u16) -> Self {
         Self {
             addresses: AddressRange::single(address),
@@ -28,7 +29,7 @@ impl Endpoint {
         }
     }
 
-    /// Reads type, port, length and data.
+    /// Parses the ID type, port, length and identification data.
     pub(super) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let place = reader.field(field);
         let id_type = reader.u8(field)?;
@@ -54,7 +55,8 @@ impl Endpoint {
         Ok(Self { addresses, port })
     }
 
-    /// Writes type, port, length and data: a subnet as one, since routers have no other word for it.
+    /// Writes the ID type, port, length and identification data. A range that forms a subnet is
+    /// encoded as a subnet, because routers can express it only that way.
     pub(super) fn write(&self, writer: &mut Writer) {
         let (start, end) = (self.addresses.start(), self.addresses.end());
         let ([single, subnet, range], size) = if start.is_ipv4() { IPV4 } else { IPV6 };
@@ -81,7 +83,8 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
         .ok()
 }
 
-/// The addresses that share the ones of `mask` with `address`; `None` when the mask has a hole.
+/// Returns the address range of the subnet `address`/`mask`, or `None` if the mask is not
+/// contiguous.
 fn network(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
     let range = match (address, mask) {
         (IpAddr::V4(address), IpAddr::V4(mask)) => {
@@ -95,9 +98,9 @@ fn network(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
     (self::mask(range) == Some(mask)).then_some(range)
 }
 
-/// The mask of the subnet that a range is, if it is one.
+/// Returns the subnet mask of `range`, or `None` if the range is not a subnet.
 fn mask(range: AddressRange) -> Option<IpAddr> {
-    /// Ones at the end alone, where the first address has zeros.
+    /// Returns whether `host_mask` consists of contiguous low bits that are all zero in `first`.
     fn are_hosts(hosts: u128, first: u128) -> bool {
         hosts & hosts.wrapping_add(1) == 0 && first & hosts == 0
     }

@@ -1,32 +1,34 @@
-//! Why octets were refused. Messages name the field, the offset and numbers; never text chosen by the peer.
+//! Parse errors. Their messages contain field names, offsets and numbers, but never text supplied
+//! by the peer.
 
 use gikev2::wire::ParseError;
 use gikev2::wire::reader::Reader;
 
-/// Why a message or a part of it was refused. Offsets count from the first octet of the datagram, as if its content were not
-/// encrypted.
+/// An error from parsing a message or payload. Offsets are relative to the start of the datagram
+/// after decryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A field is cut short, has a wrong length, or a value that it cannot have or that we do not support.
+    /// A field is truncated, has the wrong length, or has an invalid or unsupported value.
     #[error(transparent)]
     Format(#[from] ParseError),
-    /// An attribute that we do not know, in a payload where it may change how packets are protected (RFC 6407 §5).
+    /// An unknown attribute in a payload where it could affect how packets are protected
+    /// (RFC 6407 §5).
     #[error(
         "{payload} at offset {offset}: attribute {attribute} with value {value} is not known, and could change the policy"
     )]
     UnknownAttribute {
-        /// The payload.
+        /// Name of the payload.
         payload: &'static str,
-        /// Where the attribute starts.
+        /// Byte offset of the attribute.
         offset: usize,
-        /// Its number.
+        /// Attribute type.
         attribute: u16,
-        /// Its value, or the first octets of it.
+        /// Attribute value, truncated to its first 8 bytes.
         value: u64,
     },
 }
 
-/// Reads an octet that has one value only.
+/// Reads one byte and fails unless it equals `value`.
 pub(crate) fn expect(
     reader: &mut Reader<'_>,
     field: &'static str,

@@ -1,4 +1,4 @@
-//! The SA payload of GDOI (RFC 6407 §5.2) with everything inside, and the GAP payload (§5.4).
+//! The GDOI SA payload (RFC 6407 §5.2) with its nested payloads, and the GAP payload (§5.4).
 
 use std::collections::BTreeSet;
 
@@ -17,22 +17,23 @@ const ACTIVATION_DELAY: u16 = 1;
 const DEACTIVATION_DELAY: u16 = 2;
 const SENDER_IDS: u16 = 3;
 
-/// What holds for the whole group, and a member's wish for Sender-IDs.
+/// The Group Associated Policy (GAP) payload, which carries group-wide settings or a member's
+/// request for Sender-IDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupAssociatedPolicy {
-    /// Seconds after which members send with new TEKs.
+    /// Delay in seconds before members start sending with new TEKs.
     pub activation_delay_seconds: Option<u16>,
     /// Seconds for which members keep TEKs that were deleted.
     pub deactivation_delay_seconds: Option<u16>,
-    /// How many Sender-IDs a member wants; only from it, and only if more than one.
+    /// Number of Sender-IDs requested. Sent only by a member that needs more than one.
     pub sender_ids: Option<u16>,
 }
 
 impl GroupAssociatedPolicy {
-    /// Reads a GAP payload.
+    /// Parses a GAP payload.
     ///
     /// # Errors
-    /// [`WireError::Format`], [`WireError::UnknownAttribute`].
+    /// [`WireError::Format`] or [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut found = Self::default();
         let attributes = Attributes::parse(&mut payload.reader())?;
@@ -42,7 +43,7 @@ impl GroupAssociatedPolicy {
             (DEACTIVATION_DELAY, &mut found.deactivation_delay_seconds),
             (SENDER_IDS, &mut found.sender_ids),
         ] {
-            // More than an attribute of two octets can say is as good as the most.
+            // Clamp values that do not fit in a 16-bit attribute.
             let value = attributes.number(number, "GAP attribute")?;
             *field = value.map(|value| value.try_into().unwrap_or(u16::MAX));
         }
@@ -66,19 +67,20 @@ impl GroupAssociatedPolicy {
 /// The policy of a group, or the part of it that a PUSH changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupPolicy {
-    /// How PUSH messages are protected; `None` in a group that is not rekeyed, and in a PUSH that leaves it as it is.
+    /// Policy for protecting PUSH messages. `None` if the group is not rekeyed, or if a PUSH leaves
+    /// the KEK unchanged.
     pub kek: Option<KekPolicy>,
-    /// What holds for all SAs.
+    /// Settings that apply to all SAs of the group.
     pub group_wide: Option<GroupAssociatedPolicy>,
-    /// The traffic to protect.
+    /// TEK policies, which specify the traffic to protect.
     pub teks: Vec<TekPolicy>,
 }
 
 impl GroupPolicy {
-    /// Reads the payload.
+    /// Parses a GDOI SA payload.
     ///
     /// # Errors
-    /// [`WireError`] names what is missing, malformed, unknown or not supported.
+    /// [`WireError`] if a field is missing, malformed, unknown or unsupported.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         let field = reader.field("DOI and situation");
@@ -120,11 +122,12 @@ impl GroupPolicy {
         Ok(policy)
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError`] when there is neither a KEK nor a TEK, or when several policies share a key of AES-GCM: a member that
-    /// makes one SA of each would use IVs twice (RFC 6407 §3.5).
+    /// [`WriteError`] if the policy has neither a KEK nor a TEK, or if several TEK policies share
+    /// an AES-GCM key. A member that creates one SA per policy would then reuse IVs
+    /// (RFC 6407 §3.5).
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let mut spis = BTreeSet::new();
         let repeats = self

@@ -1,4 +1,4 @@
-//! The ISAKMP header, 28 octets (RFC 2408 §3.1).
+//! The ISAKMP header, 28 bytes (RFC 2408 §3.1).
 
 use gikev2::wire::header::check_length;
 use gikev2::wire::reader::Reader;
@@ -8,38 +8,40 @@ use gikev2::wire::{Field, IkeSpi, ParseError, RekeySpi, WriteError};
 use super::payload::Chain;
 use super::registry::{ExchangeType, PayloadType};
 
-/// Octets of the header.
+/// Length of the ISAKMP header in bytes.
 pub const HEADER_LENGTH: usize = 28;
 
-/// Most octets of a message: what UDP over IPv4 carries, without the non-ESP marker.
+/// Maximum message length in bytes: the largest UDP payload over IPv4, minus the non-ESP marker.
 const LONGEST_MESSAGE: usize = 65_535 - 20 - 8 - 4;
 
-/// Version octet: major 1, minor 0.
+/// Version byte: major 1, minor 0.
 pub const VERSION: u8 = 0x10;
 
-/// Offset of the version octet.
+/// Offset of the version byte.
 pub const VERSION_OFFSET: usize = 17;
 
-/// Whether a message (without non-ESP marker) is one of GDOI: G-IKEv2 has the same ports, and another version.
+/// Returns whether `message` (without the non-ESP marker) is a GDOI message. G-IKEv2 uses the same
+/// ports but a different major version.
 pub fn is_message(message: &[u8]) -> bool {
     let version = message.get(VERSION_OFFSET);
     version.is_some_and(|version| version >> 4 == VERSION >> 4)
 }
 
-/// Flag: what follows the header is encrypted.
+/// Header flag indicating that the payloads are encrypted.
 pub const ENCRYPTED: u8 = 1;
 
-/// The cookies of a phase 1 association; in a PUSH and its acknowledgement, the SPI of the KEK.
+/// The cookie pair of a phase 1 SA. In a PUSH and its acknowledgement, these fields hold the SPI of
+/// the KEK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cookies {
-    /// Chosen by the initiator.
+    /// Cookie chosen by the initiator.
     pub initiator: IkeSpi,
-    /// Chosen by the responder; zero in the first message.
+    /// Cookie chosen by the responder. Zero in the first message.
     pub responder: IkeSpi,
 }
 
 impl Cookies {
-    /// The SPI that a PUSH carries in place of the cookies.
+    /// Returns both cookies as one 16-byte SPI, which identifies the KEK in a PUSH.
     pub fn spi(self) -> RekeySpi {
         RekeySpi::from_halves(self.initiator, self.responder)
     }
@@ -54,7 +56,8 @@ impl From<RekeySpi> for Cookies {
     }
 }
 
-/// The ISAKMP header. The length is not a member: writing computes it and parsing checks it.
+/// The ISAKMP header. The length field is not stored: it is computed when writing and checked when
+/// parsing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// Cookies, or the SPI of a KEK.
@@ -63,18 +66,19 @@ pub struct Header {
     pub next_payload: PayloadType,
     /// Exchange type.
     pub exchange: ExchangeType,
-    /// Flags, as received: a PUSH's signature covers them.
+    /// Header flags. They are kept as received because the signature of a PUSH covers them.
     pub flags: u8,
     /// Message ID.
     pub message_id: u32,
 }
 
 impl Header {
-    /// Reads the header of a datagram (without non-ESP marker), and checks that its length is the datagram's.
+    /// Parses the header of a datagram (without the non-ESP marker) and checks the length field.
     ///
     /// # Errors
-    /// [`ParseError::Value`] for another major version, [`ParseError::Length`] when the length disagrees with the datagram,
-    /// [`ParseError::Truncated`] for fewer than 28 octets.
+    /// [`ParseError::Value`] if the major version is not 1, [`ParseError::Length`] if the length
+    /// field does not match the datagram, or [`ParseError::Truncated`] if there are fewer than 28
+    /// bytes.
     pub fn parse(datagram: &[u8]) -> Result<Self, ParseError> {
         let mut reader = Reader::new(datagram);
         let initiator = IkeSpi(reader.array("initiator cookie")?);
@@ -101,15 +105,15 @@ impl Header {
         })
     }
 
-    /// Whether what follows is encrypted.
+    /// Returns whether the Encryption flag is set.
     pub fn is_encrypted(&self) -> bool {
         self.flags & ENCRYPTED != 0
     }
 
-    /// The 28 octets of the header of a message of `length` octets in total.
+    /// Serializes the header for a message with a total of `length` bytes.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when the message does not fit a datagram.
+    /// [`WriteError::TooLong`] if the message does not fit in a datagram.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
         at_most("message", LONGEST_MESSAGE, length)?;
         let mut octets = [0; HEADER_LENGTH];
@@ -122,10 +126,11 @@ impl Header {
         Ok(octets)
     }
 
-    /// A whole message that is not encrypted. The header's next payload is that of `chain`.
+    /// Serializes an unencrypted message. Sets the Next Payload field to the first payload type of
+    /// `chain`.
     ///
     /// # Errors
-    /// As [`Self::to_bytes`].
+    /// See [`Self::to_bytes`].
     pub fn write_clear(self, chain: &Chain) -> Result<Vec<u8>, WriteError> {
         let header = Self {
             next_payload: chain.first(),
@@ -134,7 +139,7 @@ impl Header {
         header.message(chain.octets())
     }
 
-    /// This header with `body` behind it.
+    /// Serializes this header followed by `body`.
     pub(crate) fn message(&self, body: &[u8]) -> Result<Vec<u8>, WriteError> {
         let header = self.to_bytes(HEADER_LENGTH.saturating_add(body.len()))?;
         Ok([&header[..], body].concat())

@@ -23,44 +23,49 @@ const SIGNATURE_HASH: Choice<HashAlgorithm> = Choice::new(
 );
 const SIGNATURE: Choice<()> = Choice::new(6, "algorithm of rekey signatures", "1, RSA", &[(1, ())]);
 const SIGNATURE_KEY_LENGTH: u16 = 7;
-/// RFC 8263 §2.
+/// The attribute that requests rekey acknowledgements (RFC 8263 §2).
 const ACKNOWLEDGEMENT: Choice<()> = Choice::new(
     9,
     "acknowledgement of rekeys",
     "1, HMAC-SHA-256 with the KEK",
     &[(1, ())],
 );
-/// From here on attributes are for private use. Those of routers concern rekeys only, and are passed over.
+/// First attribute type in the private-use range. These attributes are ignored, because the ones
+/// that routers send affect only rekeys.
 const FIRST_PRIVATE: u16 = 128;
 
-/// Policy of a KEK. It encrypts with AES-CBC and signs with RSA, PKCS #1 v1.5: nothing else is accepted.
+/// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KekPolicy {
-    /// Where PUSH messages come from. Not to be relied on: after a fail-over it is another key server.
+    /// Source of PUSH messages. Do not rely on it, because a different key server sends them after
+    /// a failover.
     pub source: Endpoint,
-    /// Where they go to. A member joins it when it is a multicast address.
+    /// Destination of PUSH messages. If this is a multicast address, the member joins that
+    /// multicast group.
     pub destination: Endpoint,
-    /// The SPI.
+    /// SPI of the KEK.
     pub spi: RekeySpi,
     /// Length of the key.
     pub key_length: AesKeyLength,
-    /// Seconds until the KEK ends.
+    /// Remaining lifetime of the KEK in seconds.
     pub lifetime_seconds: u32,
-    /// Hash of the signatures.
+    /// Hash algorithm for PUSH signatures.
     pub signature_hash: HashAlgorithm,
-    /// Bits of the signing key. Routers put the length of its whole DER encoding here: nothing to check.
+    /// Size of the signing key in bits. Not validated, because routers send the length of the key's
+    /// whole DER encoding instead.
     pub signature_key_bits: Option<u16>,
-    /// Whether the key server wants acknowledgements (RFC 8263).
+    /// Whether the key server requests acknowledgements (RFC 8263).
     pub acknowledged: bool,
-    /// Attributes for private use that were passed over.
+    /// Types of the private-use attributes that were ignored.
     pub ignored: Vec<u16>,
 }
 
 impl KekPolicy {
-    /// Reads the payload.
+    /// Parses an SA KEK payload.
     ///
     /// # Errors
-    /// [`WireError::Format`] names what is missing, malformed or not supported; [`WireError::UnknownAttribute`].
+    /// [`WireError::Format`] if a field is missing, malformed or unsupported, or
+    /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         expect(&mut reader, "SA KEK protocol", UDP, "17, UDP")?;
@@ -69,7 +74,8 @@ impl KekPolicy {
         let spi = RekeySpi(reader.array("SPI of the KEK")?);
         reader.take("SA KEK reserved", 4)?;
         let attributes = Attributes::parse(&mut reader)?;
-        // 1 says how members are excluded. Without keys for that there is nothing to do about it.
+        // Accept and ignore attribute 1 (KEK management algorithm). It specifies how members are
+        // excluded, and has no effect without the corresponding keys.
         attributes.only(
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE..),
@@ -92,10 +98,10 @@ impl KekPolicy {
         })
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// None that can happen; the writer's type says otherwise.
+    /// Never fails in practice. The `Result` comes from the writer's API.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         writer.u8(UDP);
         self.source.write(writer);

@@ -1,4 +1,5 @@
-//! The key download payload (RFC 6407 §5.6): keys in clear, inside of an encrypted message.
+//! The Key Download payload (RFC 6407 §5.6). Keys are not wrapped, so only the encryption of the
+//! message protects them.
 
 use gikev2::Secret;
 use gikev2::wire::reader::Reader;
@@ -13,52 +14,53 @@ const TEK: u8 = 1;
 const KEK: u8 = 2;
 const SID: u8 = 4;
 
-/// Of a TEK the key for encryption, of a KEK its IV and key.
+/// Attribute that holds a TEK's encryption key, or a KEK's IV and key.
 const KEY: u16 = 1;
 const INTEGRITY_KEY: u16 = 2;
 const SIGNATURE_KEY: u16 = 2;
 const SENDER_ID_BITS: u16 = 1;
 const SENDER_ID: u16 = 2;
 
-/// Keys, and Sender-IDs for one member.
+/// A Key Download payload: the group's keys and one member's Sender-IDs.
 #[derive(Default, PartialEq, Eq)]
 pub struct KeyDownload {
-    /// The key of PUSH messages.
+    /// Keys that protect PUSH messages.
     pub kek: Option<KekKeys>,
-    /// Keys of ESP.
+    /// Keys for the ESP SAs.
     pub teks: Vec<TekKeys>,
     /// Sender-IDs for the exclusive use of the member.
     pub sender_ids: Option<SenderIds>,
 }
 
-/// Keys of a KEK.
+/// Key material of a KEK.
 #[derive(PartialEq, Eq)]
 pub struct KekKeys {
-    /// Its SPI.
+    /// SPI of the KEK.
     pub spi: RekeySpi,
-    /// The IV of every PUSH, 16 octets, and the key.
+    /// The 16-byte IV used for every PUSH, followed by the AES key.
     pub iv_and_key: Secret,
-    /// DER SubjectPublicKeyInfo of the key that signs. A rekey may leave it out when it stays the same.
+    /// DER-encoded SubjectPublicKeyInfo for verifying PUSH signatures. A rekey may omit it if the
+    /// key is unchanged.
     pub signature_key: Option<Vec<u8>>,
 }
 
-/// Keys of a TEK.
+/// Key material of a TEK.
 #[derive(PartialEq, Eq)]
 pub struct TekKeys {
-    /// Its SPI.
+    /// SPI of the TEK.
     pub spi: Spi,
-    /// The key for encryption; with AES-GCM the salt follows it.
+    /// Encryption key, followed by the salt for AES-GCM.
     pub encryption: Secret,
-    /// The key for integrity; none with AES-GCM.
+    /// Integrity key. `None` for AES-GCM.
     pub integrity: Option<Secret>,
 }
 
-/// Sender-IDs: the first bits of a sender's IVs (RFC 6054).
+/// Sender-IDs, which form the leading bits of a sender's IVs (RFC 6054).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderIds {
-    /// How many bits, 1 to 32.
+    /// Width of a Sender-ID in bits, from 1 to 32.
     pub bits: u8,
-    /// The values.
+    /// Sender-IDs assigned to the member.
     pub values: Vec<u32>,
 }
 
@@ -75,10 +77,10 @@ impl std::fmt::Debug for KeyDownload {
 }
 
 impl KeyDownload {
-    /// Reads the payload.
+    /// Parses a Key Download payload.
     ///
     /// # Errors
-    /// [`WireError`] names what is missing, malformed or unknown.
+    /// [`WireError`] if a field is missing, malformed or unknown.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         let count = reader.u16("number of key packets")?;
@@ -99,7 +101,7 @@ impl KeyDownload {
         let size = packet.u8("SPI size of a key packet")?;
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
         let attributes = Attributes::parse(&mut packet)?;
-        // The value is a key or next to one, so it does not go into the error.
+        // Keep the attribute value out of the error, because it may contain key material.
         if let Some(other) = attributes.iter().find(|it| !matches!(it.number, 1 | 2)) {
             let number = u32::from(other.number);
             return Err(other.invalid("attribute of a key packet", "1 or 2", number));
@@ -137,10 +139,10 @@ impl KeyDownload {
         Ok(())
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError`] when something does not fit.
+    /// [`WriteError`] if a count or length overflows its field.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let packets = self.teks.len()
             + usize::from(self.kek.is_some())

@@ -1,7 +1,9 @@
-//! Octets to values and back: the ISAKMP header and payloads (RFC 2408 §3) and those of GDOI (RFC 6407 §5).
+//! Parsing and serialization of the ISAKMP header and payloads (RFC 2408 §3) and the GDOI payloads
+//! (RFC 6407 §5).
 //!
-//! Parsing is strict about structure, and takes no more memory than some times the datagram. A value that we do not support is an
-//! error that names it, so a policy that was read can be followed.
+//! Parsing is strict about structure, and memory use is bounded by a small multiple of the datagram
+//! size. An unsupported value causes an error that names it, so any successfully parsed policy can
+//! be applied.
 
 pub(crate) mod attribute;
 mod delete;

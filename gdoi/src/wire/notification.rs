@@ -7,26 +7,26 @@ use super::error::WireError;
 use super::payload::Payload;
 use super::registry::NotifyType;
 
-/// A notification.
+/// An ISAKMP Notification payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
-    /// Domain of interpretation; an answer repeats it.
+    /// Domain of interpretation. A response echoes the request's value.
     pub doi: u32,
-    /// What it is about: 1, phase 1.
+    /// Protocol that the notification refers to: 1 (ISAKMP) for phase 1.
     pub protocol: u8,
-    /// The cookies of phase 1, or nothing.
+    /// Cookies of the phase 1 SA, or empty.
     pub spi: Vec<u8>,
-    /// What it says.
+    /// Notify message type.
     pub notify_type: NotifyType,
-    /// What belongs to that.
+    /// Type-specific notification data.
     pub data: Vec<u8>,
 }
 
 impl Notification {
-    /// Reads the payload.
+    /// Parses a Notification payload.
     ///
     /// # Errors
-    /// [`WireError::Format`] when it is cut short.
+    /// [`WireError::Format`] if the payload is truncated.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         let doi = reader.u32("notification DOI")?;
@@ -43,10 +43,10 @@ impl Notification {
         })
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when the SPI does not fit.
+    /// [`WriteError::TooLong`] if the SPI is too long.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         writer.u32(self.doi);
         writer.u8(self.protocol);

@@ -1,4 +1,5 @@
-//! Payloads behind one another (RFC 2408 §3.2): each names the type of the next one.
+//! ISAKMP payload chains (RFC 2408 §3.2), in which each payload header gives the type of the next
+//! payload.
 
 use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
@@ -7,53 +8,54 @@ use gikev2::wire::{Field, Identification, ParseError, WriteError};
 use super::error::WireError;
 use super::registry::PayloadType;
 
-/// Octets of a generic payload header.
+/// Length of the generic payload header in bytes.
 const GENERIC_HEADER: usize = 4;
 
-/// One payload as received. Hashes cover payloads with their headers, so the octets are kept as they came. They may be keys, so
-/// there is no `Debug`.
+/// A received payload. The raw bytes are kept because hashes cover payloads including their
+/// headers. This type does not implement `Debug`, because the bytes may contain keys.
 #[derive(Clone, Copy)]
 pub struct Payload<'a> {
-    /// Its type.
+    /// Type of this payload.
     pub payload_type: PayloadType,
-    /// Its octets with the generic header.
+    /// Raw bytes, including the generic header.
     pub octets: &'a [u8],
-    /// Where it starts.
+    /// Byte offset of the payload in the message.
     pub offset: usize,
 }
 
 impl<'a> Payload<'a> {
-    /// What follows the generic header.
+    /// Returns the bytes after the generic header.
     pub fn body(&self) -> &'a [u8] {
         self.octets.get(GENERIC_HEADER..).unwrap_or_default()
     }
 
-    /// Reads what follows the generic header.
+    /// Returns a reader over the payload body.
     pub fn reader(&self) -> Reader<'a> {
         Reader::at(self.body(), self.offset.saturating_add(GENERIC_HEADER))
     }
 }
 
-/// What may follow the last payload.
+/// Trailing data allowed after the last payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// Nothing.
+    /// No trailing bytes are allowed.
     Exact,
-    /// Padding of the encryption. It has no length field, so the payloads alone say where it begins.
+    /// Cipher padding is allowed. It has no length field and starts where the last payload ends.
     Padded,
 }
 
-/// The payloads of a message, or inside of another payload.
+/// A parsed payload chain, either of a message or nested in another payload.
 pub struct Payloads<'a> {
     payloads: Vec<Payload<'a>>,
     octets: &'a [u8],
 }
 
 impl<'a> Payloads<'a> {
-    /// Reads payloads from the first, of type `first`, to the last. `offset` is where they start, for errors.
+    /// Parses a payload chain that starts with a payload of type `first`. `offset` is the chain's
+    /// position in the message, used in errors.
     ///
     /// # Errors
-    /// [`ParseError`] when a payload reaches past the end, or octets follow that may not.
+    /// [`ParseError`] if a payload is truncated or there are unexpected trailing bytes.
     pub fn parse(
         first: PayloadType,
         octets: &'a [u8],
@@ -87,36 +89,37 @@ impl<'a> Payloads<'a> {
         })
     }
 
-    /// Reads the payloads that fill the rest of another one, from the first, of type `first`.
+    /// Parses the rest of `reader` as a nested payload chain that starts with a payload of type
+    /// `first`.
     pub(super) fn inside(first: PayloadType, mut reader: Reader<'a>) -> Result<Self, ParseError> {
         let offset = reader.offset();
         Self::parse(first, reader.take_rest(), offset, End::Exact)
     }
 
-    /// All payloads in order.
+    /// Iterates over all payloads in order.
     pub fn iter(&self) -> impl Iterator<Item = &Payload<'a>> {
         self.payloads.iter()
     }
 
-    /// All payloads of a type, in order.
+    /// Iterates over the payloads of the given type, in order.
     pub fn of_type(&self, wanted: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
         self.iter().filter(move |it| it.payload_type == wanted)
     }
 
-    /// The bodies of all payloads of a type, in order.
+    /// Iterates over the bodies of the payloads of the given type, in order.
     pub fn bodies(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
         self.of_type(payload_type).map(Payload::body)
     }
 
-    /// Their octets, without padding.
+    /// Returns the raw bytes of all payloads, without padding.
     pub fn octets(&self) -> &'a [u8] {
         self.octets
     }
 
-    /// The payload of a type, if there is one.
+    /// Returns the payload of the given type, if present.
     ///
     /// # Errors
-    /// [`ParseError::Duplicate`] when there are more.
+    /// [`ParseError::Duplicate`] if there is more than one.
     pub fn at_most_one(&self, payload_type: PayloadType) -> Result<Option<Payload<'a>>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
         let mut found = self.of_type(payload_type);
@@ -127,10 +130,10 @@ impl<'a> Payloads<'a> {
         }
     }
 
-    /// The one payload of a type.
+    /// Returns the only payload of the given type.
     ///
     /// # Errors
-    /// [`ParseError::Duplicate`], [`ParseError::Missing`].
+    /// [`ParseError::Duplicate`] or [`ParseError::Missing`].
     pub fn one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
         let name = payload_type.name().unwrap_or("payload");
         let found = self.at_most_one(payload_type)?;
@@ -142,10 +145,10 @@ impl<'a> Payloads<'a> {
         Field::at(name, start).missing().into()
     }
 
-    /// The number in the SEQ payload (RFC 6407 §5.7).
+    /// Returns the sequence number from the SEQ payload (RFC 6407 §5.7).
     ///
     /// # Errors
-    /// When there is not one such payload, or it holds more than the number.
+    /// Fails unless there is exactly one SEQ payload and its body is 4 bytes long.
     pub fn sequence_number(&self) -> Result<u32, WireError> {
         let payload = self.one(PayloadType::SEQUENCE_NUMBER)?;
         let mut reader = payload.reader();
@@ -154,20 +157,22 @@ impl<'a> Payloads<'a> {
         Ok(sequence)
     }
 
-    /// The identity in the one payload that has any: who somebody is, or which group is asked for (RFC 6407 §5.1). Protocol and port
-    /// in it are 0, 17 and 500, or 17 and 848, as the sender likes, and say nothing.
+    /// Parses the only ID payload, which identifies a peer or the requested group (RFC 6407 §5.1).
+    /// The protocol and port fields are ignored, because senders variously use 0, 17/500 or 17/848.
     ///
     /// # Errors
-    /// As [`Self::one`], and [`WireError::Format`] when its length is not that of its type.
+    /// See [`Self::exactly_one`]. Also returns [`WireError::Format`] if the length is invalid for
+    /// the ID type.
     pub fn identification(&self) -> Result<Identification, WireError> {
         let payload = self.one(PayloadType::IDENTIFICATION)?;
         Ok(Identification::parse(&mut payload.reader())?)
     }
 
-    /// The HASH that a protected message begins with, and the octets that it covers: all payloads behind it.
+    /// Returns the body of the leading HASH payload and the bytes it covers, which are all
+    /// following payloads.
     ///
     /// # Errors
-    /// [`ParseError::Missing`] when the first payload is another.
+    /// [`ParseError::Missing`] if the first payload is not a HASH.
     pub fn hashed(&self) -> Result<(&'a [u8], &'a [u8]), WireError> {
         match self.payloads.first() {
             Some(hash) if hash.payload_type == PayloadType::HASH => Ok((
@@ -178,10 +183,10 @@ impl<'a> Payloads<'a> {
         }
     }
 
-    /// Refuses payloads of types that are not in `allowed`.
+    /// Checks that every payload has a type in `allowed`.
     ///
     /// # Errors
-    /// [`ParseError::Value`] with the type of the first other one.
+    /// [`ParseError::Value`] with the first unexpected type.
     pub fn only(&self, allowed: &[PayloadType], expected: &'static str) -> Result<(), WireError> {
         let Some(other) = self.iter().find(|it| !allowed.contains(&it.payload_type)) else {
             return Ok(());
@@ -191,11 +196,11 @@ impl<'a> Payloads<'a> {
     }
 }
 
-/// Payloads as they are written. The octets are wiped when they are dropped.
+/// Builder for an outgoing payload chain. The buffer is zeroized on drop.
 pub struct Chain {
     first: PayloadType,
     writer: Writer,
-    /// Where the header of the last payload starts.
+    /// Offset of the last payload's header.
     last: usize,
 }
 
@@ -210,15 +215,16 @@ impl Default for Chain {
 }
 
 impl Chain {
-    /// No payload yet.
+    /// Creates an empty chain.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Appends a payload.
+    /// Appends a payload whose body is written by `content`.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when it does not fit its length, and what `content` returns.
+    /// [`WriteError::TooLong`] if the payload overflows its length field, or any error from
+    /// `content`.
     pub fn push(
         &mut self,
         payload_type: PayloadType,
@@ -229,7 +235,7 @@ impl Chain {
         self.writer.structure("payload", [0, 0], content)
     }
 
-    /// Appends a payload whose body is ready.
+    /// Appends a payload with an already encoded body.
     ///
     /// # Errors
     /// [`WriteError::TooLong`].
@@ -254,13 +260,15 @@ impl Chain {
         self.writer.bytes(other.octets());
     }
 
-    /// Puts octets in place of the last ones: a signature, which can be made only when everything else is there.
+    /// Overwrites the last bytes of the chain. Used to fill in the signature, which is computed
+    /// after the rest of the message.
     pub(crate) fn replace_end(&mut self, octets: &[u8]) {
         let start = self.octets().len().saturating_sub(octets.len());
         self.writer.overwrite(start, octets);
     }
 
-    /// Tells the last payload what follows it.
+    /// Sets the Next Payload field of the last payload, or the first payload type if the chain is
+    /// empty.
     fn link(&mut self, payload_type: PayloadType) {
         if self.first == PayloadType::NONE {
             self.first = payload_type;
@@ -269,12 +277,12 @@ impl Chain {
         }
     }
 
-    /// Type of the first payload.
+    /// Returns the type of the first payload.
     pub fn first(&self) -> PayloadType {
         self.first
     }
 
-    /// The payloads with their headers.
+    /// Returns the encoded payloads, including their headers.
     pub fn octets(&self) -> &[u8] {
         self.writer.octets()
     }

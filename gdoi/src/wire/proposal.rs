@@ -1,4 +1,4 @@
-//! The SA payload of phase 1 (RFC 2408 §3.4 to §3.6): proposals, each with transforms to choose from.
+//! The phase 1 SA payload with its nested proposals and transforms (RFC 2408 §3.4 to §3.6).
 
 use gikev2::wire::WriteError;
 use gikev2::wire::writer::{Writer, length_u8};
@@ -7,41 +7,43 @@ use super::error::WireError;
 use super::payload::{Chain, Payload, Payloads};
 use super::registry::PayloadType;
 
-/// DOI of GDOI (RFC 6407 §2.1).
+/// Domain of interpretation (DOI) number for GDOI (RFC 6407 §2.1).
 pub const DOI_GROUP: u32 = 2;
 
-/// Protocol of a proposal for phase 1.
+/// Protocol ID of a phase 1 proposal.
 pub const PROTOCOL_ISAKMP: u8 = 1;
 
-/// The content of the payload.
+/// Content of a phase 1 SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Phase1Offer {
-    /// Domain of interpretation: 2, or 1 from older members. The answer repeats it.
+    /// Domain of interpretation: 2 (GDOI), or 1 (IPsec) from older members. The response echoes
+    /// this value.
     pub doi: u32,
-    /// Situation: 0 with the first, 1 with the second.
+    /// Situation field: 0 for the GDOI DOI and 1 for the IPsec DOI.
     pub situation: u32,
-    /// What is offered, by preference.
+    /// Proposals in order of preference.
     pub proposals: Vec<Phase1Proposal>,
 }
 
-/// One proposal.
+/// A Proposal payload inside a phase 1 SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Phase1Proposal {
-    /// Its number.
+    /// Proposal number.
     pub number: u8,
-    /// What it is for.
+    /// Protocol ID.
     pub protocol: u8,
-    /// An SPI without meaning.
+    /// SPI field, which has no meaning in phase 1.
     pub spi: Vec<u8>,
-    /// What to choose from, by preference: the bodies of the transforms as they are, since an answer repeats one unchanged.
+    /// Transform bodies in order of preference. They are kept unparsed because the response must
+    /// echo the selected transform unchanged.
     pub transforms: Vec<Vec<u8>>,
 }
 
 impl Phase1Offer {
-    /// Reads the payload.
+    /// Parses a phase 1 SA payload.
     ///
     /// # Errors
-    /// [`WireError::Format`].
+    /// [`WireError::Format`] if the payload is malformed.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         let doi = reader.u32("DOI")?;
@@ -59,10 +61,10 @@ impl Phase1Offer {
         })
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// [`WriteError`] when something does not fit.
+    /// [`WriteError`] if a count or length overflows its field.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let mut chain = Chain::new();
         for proposal in &self.proposals {

@@ -1,4 +1,5 @@
-//! Numbers of ISAKMP, IKEv1 and GDOI, as open newtypes: an unknown number is a value like any other.
+//! Protocol numbers of ISAKMP, IKEv1 and GDOI. They are newtypes rather than enums, so unknown
+//! values can be represented.
 
 use gikev2::registry;
 

@@ -54,20 +54,21 @@ const DIRECTION: Choice<Direction> = Choice::new(
     ],
 );
 
-/// Octets of the salt behind a key of AES-GCM (RFC 4106 §4).
+/// Length in bytes of the salt that follows an AES-GCM key (RFC 4106 §4).
 const SALT_LENGTH: usize = 4;
 
-/// How packets are encrypted.
+/// ESP encryption and integrity algorithms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EspTransform {
-    /// AES-GCM with an ICV of 16 octets.
+    /// AES-GCM with a 16-byte ICV.
     AesGcm(AesKeyLength),
-    /// AES-CBC with HMAC: what old groups of routers have.
+    /// AES-CBC with HMAC, as used by older router deployments.
     AesCbc(AesKeyLength, HashAlgorithm),
 }
 
 impl EspTransform {
-    /// Octets of keying material for encryption, where AES-GCM has its salt, and of the integrity key, which it does without.
+    /// Returns the lengths in bytes of the encryption key and the integrity key. For AES-GCM, the
+    /// first includes the salt and the second is 0.
     pub fn key_lengths(self) -> (usize, usize) {
         match self {
             Self::AesGcm(length) => (length.octets() + SALT_LENGTH, 0),
@@ -75,77 +76,79 @@ impl EspTransform {
         }
     }
 
-    /// Whether two packets of one key may never have the same IV. Then each sender needs a Sender-ID of its own.
+    /// Returns whether this is a counter mode, in which an IV must never repeat under one key. Each
+    /// sender then needs its own Sender-ID.
     pub fn is_counter_mode(self) -> bool {
         matches!(self, Self::AesGcm(_))
     }
 }
 
-/// How the original packet is carried.
+/// ESP encapsulation mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encapsulation {
-    /// Inside of another packet.
+    /// Tunnel mode: the original packet is wrapped in an outer IP packet.
     Tunnel,
-    /// With its own header in front.
+    /// Transport mode: the packet keeps its original IP header.
     Transport,
 }
 
-/// Which addresses of the original packet the outer header repeats (RFC 6407 §5.5.1.1).
+/// Addresses that are copied from the original packet to the outer header (RFC 6407 §5.5.1.1).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AddressPreservation {
-    /// None.
+    /// Neither address is preserved.
     None,
-    /// The source.
+    /// Only the source address is preserved.
     Source,
-    /// The destination.
+    /// Only the destination address is preserved.
     Destination,
-    /// Both.
+    /// Both addresses are preserved.
     #[default]
     Both,
 }
 
-/// Who uses the SA for what.
+/// Direction in which a member uses an SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Direction {
     /// The member only sends.
     Send,
     /// The member only receives.
     Receive,
-    /// Both.
+    /// The member sends and receives.
     #[default]
     Both,
 }
 
-/// Policy of a TEK. Source and destination are as sent: the way back needs a policy of its own.
+/// Policy of a TEK. The selectors are unidirectional, so return traffic needs its own policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TekPolicy {
-    /// The SPI.
+    /// SPI of the ESP SA.
     pub spi: Spi,
-    /// IP protocol of the traffic; 0 is any.
+    /// IP protocol of the traffic, or 0 for any protocol.
     pub protocol: u8,
     /// Source of the traffic.
     pub source: Endpoint,
     /// Destination of the traffic.
     pub destination: Endpoint,
-    /// How packets are encrypted.
+    /// ESP encryption and integrity algorithms.
     pub transform: EspTransform,
-    /// How they are carried.
+    /// Tunnel or transport mode.
     pub encapsulation: Encapsulation,
-    /// Addresses of the outer header.
+    /// Addresses that are copied to the outer header.
     pub address_preservation: AddressPreservation,
-    /// Who uses it for what.
+    /// Direction in which the member uses the SA.
     pub direction: Direction,
-    /// Seconds until the TEK ends.
+    /// Remaining lifetime of the TEK in seconds.
     pub lifetime_seconds: u32,
-    /// Kilobytes after which it ends, if there is such a limit.
+    /// Volume-based lifetime in kilobytes, if any.
     pub lifetime_kilobytes: Option<u32>,
 }
 
 impl TekPolicy {
-    /// Reads the payload.
+    /// Parses an SA TEK payload.
     ///
     /// # Errors
-    /// [`WireError::Format`] names what is missing, malformed or not supported; [`WireError::UnknownAttribute`].
+    /// [`WireError::Format`] if a field is missing, malformed or unsupported, or
+    /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
         expect(&mut reader, "SA TEK protocol-ID", ESP, "1, ESP")?;
@@ -185,10 +188,10 @@ impl TekPolicy {
         })
     }
 
-    /// Writes the payload's body.
+    /// Writes the payload body.
     ///
     /// # Errors
-    /// None that can happen; the writer's type says otherwise.
+    /// Never fails in practice. The `Result` comes from the writer's API.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let (transform, key_length, integrity) = match self.transform {
             EspTransform::AesGcm(key_length) => (AES_GCM_16, key_length, None),
@@ -217,7 +220,8 @@ impl TekPolicy {
     }
 }
 
-/// Seconds and kilobytes. Each duration stands behind its type.
+/// Parses the lifetimes in seconds and in kilobytes. Each Life Duration attribute follows its Life
+/// Type attribute.
 fn lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), ParseError> {
     let (mut seconds, mut kilobytes) = (None, None);
     for (life_type, duration) in attributes.iter().zip(attributes.iter().skip(1)) {

@@ -1,5 +1,5 @@
-//! The traffic that a policy wants protected, read also where the rest of it cannot be: a member that refuses the policy
-//! must still know what may not leave unencrypted.
+//! Extracts the traffic selectors from a policy, even if the rest of the policy cannot be parsed. A
+//! member that rejects a policy must still know which traffic must not be sent unencrypted.
 
 use gikev2::wire::AddressRange;
 
@@ -8,17 +8,17 @@ use super::payload::{Payload, Payloads};
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
-/// Protocol-IDs of ESP and AH, whose SA TEK payloads begin alike (RFC 6407 §5.5).
+/// Protocol IDs of ESP and AH, whose SA TEK payloads start with the same fields (RFC 6407 §5.5).
 const IPSEC: [u8; 2] = [1, 2];
 
-/// What one SA TEK payload names.
+/// The traffic selector of one SA TEK payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Traffic {
-    /// IP protocol; 0 is any.
+    /// IP protocol, or 0 for any protocol.
     pub protocol: u8,
-    /// Its source.
+    /// Source addresses and port.
     pub source: Endpoint,
-    /// Its destination.
+    /// Destination addresses and port.
     pub destination: Endpoint,
 }
 
@@ -33,8 +33,8 @@ impl From<&TekPolicy> for Traffic {
 }
 
 impl Traffic {
-    /// What the SA payloads of an authentic message name. Where that cannot be read it may be anything: then it is all
-    /// traffic of both IP versions.
+    /// Extracts the selectors from the SA payloads of an authenticated message. If any selector
+    /// cannot be parsed, fails closed by returning selectors for all IPv4 and IPv6 traffic.
     pub fn named_in(payloads: &Payloads<'_>) -> Vec<Self> {
         let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
         let named: Option<Vec<Vec<Self>>> = policies.map(Self::of_policy).collect();
@@ -82,7 +82,8 @@ mod tests {
     use super::*;
     use crate::wire::{Chain, End};
 
-    /// From 10.1.0.0 with this mask to 10.2.0.9, UDP port 53, by 3DES.
+    /// Builds an SA TEK body for UDP from 10.1.0.0/`mask` to 10.2.0.9 port 53, with the unsupported
+    /// 3DES transform.
     fn tek(protocol_id: u8, mask: [u8; 4]) -> Vec<u8> {
         let source = [&[4, 0, 0, 8, 10, 1, 0, 0][..], &mask].concat();
         let destination = [1, 0, 53, 4, 10, 2, 0, 9];

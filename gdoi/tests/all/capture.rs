@@ -1,4 +1,5 @@
-//! Both of our ends, judged by a program that derives every key and hash again from what was on the wire.
+//! Checks the initiator and responder with an independent script that re-derives every key and hash
+//! from a packet capture.
 
 use std::fs;
 use std::process::Command;
@@ -13,7 +14,7 @@ use test_support::SeededEntropy;
 
 use crate::support::{Pair, group, member_config, server_config, shared_key};
 
-/// Ethernet frames around datagrams, in the format of tcpdump.
+/// Wraps datagrams in UDP, IPv4 and Ethernet headers and encodes them as a pcap file.
 fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
     let mut capture = vec![0; 24];
     for datagram in datagrams {
@@ -28,7 +29,7 @@ fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
     capture
 }
 
-/// Two rekeys and their acknowledgements.
+/// Registers the member and returns the datagrams of two rekeys and their acknowledgements.
 fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
     let registration = pair.registered();
     let receiver = Receiver::from_registration(pair.now, &registration);
@@ -66,7 +67,7 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
 #[test]
 #[ignore = "needs python3 and openssl"]
 fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
-    // The program knows groups of primes only.
+    // The script supports only MODP groups.
     let proposals = Proposal::ALL.into_iter();
     for proposal in proposals.filter(|it| it.group == KeyExchangeGroup::Modp2048) {
         let mut member = member_config();

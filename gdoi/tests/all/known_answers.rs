@@ -1,4 +1,5 @@
-//! Messages that an independent script built (`tests/known_answers/derive.py`), read by the library.
+//! Known-answer tests with messages built by an independent script
+//! (`tests/known_answers/derive.py`).
 
 use std::time::Instant;
 
@@ -31,7 +32,7 @@ fn kek() -> Kek {
     Kek::new(spi(), &Secret::new(material)).expect("the right length")
 }
 
-/// What a member at 192.0.2.2 has from a registration.
+/// Returns the registration of a member at 192.0.2.2.
 fn registration() -> Registration {
     let sa = PayloadType::SECURITY_ASSOCIATION;
     let policy = read(sa, &known("SA with the KEK"), GroupPolicy::parse).expect("a policy");

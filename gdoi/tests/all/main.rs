@@ -1,4 +1,5 @@
-//! The GDOI library against known answers, octets of any kind, and both of its ends against each other.
+//! Integration tests of the GDOI library: known answers, arbitrary input, and exchanges between
+//! initiator and responder.
 
 mod capture;
 mod dialogues;

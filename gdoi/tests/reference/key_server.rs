@@ -1,4 +1,5 @@
-//! Our key server's end on a socket: it admits everybody who has the key.
+//! A test key server that runs the responder on a UDP socket and admits any member with the
+//! pre-shared key.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -30,11 +31,11 @@ pub(crate) struct KeyServer {
     entropy: SeededEntropy,
     signing_key: SigningKey,
     policy: GroupPolicy,
-    /// Sender-IDs that each registration asked for.
+    /// Number of Sender-IDs requested by each registration.
     pub(crate) registered: Vec<u16>,
-    /// Rekeys that somebody acknowledged.
+    /// KEK SPI and sequence number of each acknowledged rekey.
     acknowledged: BTreeSet<(RekeySpi, u32)>,
-    /// Associations that are gone.
+    /// Number of phase 1 SAs that have been closed.
     pub(crate) closed: usize,
 }
 
@@ -58,7 +59,7 @@ impl KeyServer {
         }
     }
 
-    /// Serves until `done`.
+    /// Serves requests until `done` returns `true`. Panics after one minute.
     pub(crate) fn serve(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
         let end = Instant::now() + Duration::from_secs(60);
         while !done(self) {
@@ -67,7 +68,7 @@ impl KeyServer {
         }
     }
 
-    /// Waits for one datagram at most.
+    /// Receives at most one datagram, then processes timers, events and outgoing datagrams.
     fn turn(&mut self, due: Option<Instant>) {
         if let Some((remote, datagram)) = self.port.receive(due) {
             let now = Instant::now();
@@ -120,7 +121,7 @@ impl KeyServer {
         self.acknowledged.insert((answer.spi, answer.sequence));
     }
 
-    /// Sends a rekey by multicast, again and again until somebody acknowledges it.
+    /// Multicasts a rekey and retransmits it until a member acknowledges it.
     pub(crate) fn push(&mut self, kek: &Kek, message: &PushMessage<'_>) {
         let built = sender::build(message, kek, &self.signing_key, &mut self.entropy);
         let transmit = Transmit {
@@ -141,7 +142,7 @@ impl KeyServer {
         }
     }
 
-    /// As [`Self::push`], with new policy and keys.
+    /// Sends a rekey with a new policy and keys using [`Self::push`].
     pub(crate) fn push_keys(
         &mut self,
         kek: &Kek,

@@ -1,4 +1,5 @@
-//! The library on real sockets, against the Python implementation of GDOI in `e2e/interop/gdoi`.
+//! Interoperability tests on real sockets against the Python GDOI implementation in
+//! `e2e/interop/gdoi`.
 
 mod key_server;
 mod member;
@@ -8,6 +9,6 @@ mod peer;
 
 use test_support::gdoi::group;
 
-/// The key and the group that `probe.py` uses.
+/// Pre-shared key and group ID used by `probe.py`.
 const PRE_SHARED_KEY: &[u8] = b"a-secret-for-tests";
 const GROUP: u32 = 1234;

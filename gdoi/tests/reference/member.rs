@@ -1,4 +1,4 @@
-//! Our member's end on a socket: it registers and takes rekeys.
+//! A test member that registers and processes rekeys on a UDP socket.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ impl Member {
         }
     }
 
-    /// Goes on until `done`.
+    /// Runs the member until `done` returns `true`. Panics after one minute.
     pub(crate) fn run(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) {
         let end = Instant::now() + Duration::from_secs(60);
         while !done(self) {

@@ -1,4 +1,4 @@
-//! Two hosts, each a network namespace, with a cable between them.
+//! Two network namespaces connected by a veth pair.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -15,11 +15,11 @@ use tempfile::NamedTempFile;
 
 pub(crate) const SERVER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 pub(crate) const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 11);
-/// Where rekeys go by multicast.
+/// Multicast destination of rekeys.
 pub(crate) const MULTICAST: Ipv4Addr = Ipv4Addr::new(239, 192, 1, 1);
 const PORT: u16 = 848;
 
-/// The namespaces; they end with it.
+/// The key server's and the member's network namespaces, which are deleted on drop.
 pub(crate) struct Network {
     names: [String; 2],
 }
@@ -49,7 +49,7 @@ impl Network {
             ip(&format!("-n {name} addr add {address}/24 dev eth0"));
             ip(&format!("-n {name} link set lo up"));
             ip(&format!("-n {name} link set eth0 up"));
-            // For multicast.
+            // Sending multicast requires a default route.
             ip(&format!("-n {name} route add default dev eth0"));
         }
         network
@@ -60,7 +60,7 @@ impl Network {
         if address == SERVER { server } else { member }
     }
 
-    /// Starts a script of `e2e/interop/gdoi` on the host with `address`.
+    /// Starts a script from `e2e/interop/gdoi` in the namespace that has `address`.
     pub(crate) fn start(&self, address: Ipv4Addr, script: &str, arguments: &[&str]) -> Process {
         let log = NamedTempFile::new().expect("a log");
         let output = log.as_file().try_clone().expect("a log");
@@ -77,10 +77,11 @@ impl Network {
         Process(child.expect("the program starts"), log)
     }
 
-    /// The sockets of the host with `address`: port 848, and with it what comes by multicast.
+    /// Binds the unicast and multicast sockets on port 848 in the namespace that has `address`.
     pub(crate) fn port(&self, address: Ipv4Addr) -> Port {
         let namespace = Path::new("/run/netns").join(self.namespace(address));
-        // A socket stays in the namespace of the thread that made it.
+        // Bind on a temporary thread. A socket stays in the network namespace in which it was
+        // created.
         let sockets = std::thread::spawn(move || {
             let namespace = File::open(namespace).expect("a namespace");
             setns(namespace, CloneFlags::CLONE_NEWNET).expect("root");
@@ -105,7 +106,7 @@ impl Drop for Network {
     }
 }
 
-/// A program that ends with it.
+/// A child process that is killed on drop.
 pub(crate) struct Process(Child, NamedTempFile);
 
 impl Process {
@@ -113,7 +114,7 @@ impl Process {
         std::fs::read_to_string(self.1.path()).expect("a log")
     }
 
-    /// Whether it ended, and then well.
+    /// Returns whether the process exited successfully, or `None` if it is still running.
     pub(crate) fn ended(&mut self) -> Option<bool> {
         let status = self.0.try_wait().expect("our own program");
         status.map(|status| status.success())
@@ -134,14 +135,15 @@ impl Drop for Process {
     }
 }
 
-/// Our sockets on one host.
+/// The unicast and multicast sockets in one namespace.
 pub(crate) struct Port {
     pub(crate) address: SocketAddr,
     sockets: [UdpSocket; 2],
 }
 
 impl Port {
-    /// The next datagram, and who sent it; `None` when none comes before `due`, or for a tenth of a second.
+    /// Receives a datagram and its source address. Returns `None` if nothing arrives by `due` or
+    /// within 100 ms, whichever is sooner.
     pub(crate) fn receive(&self, due: Option<Instant>) -> Option<(SocketAddr, Vec<u8>)> {
         let patience = Duration::from_millis(100);
         let wait = due.map_or(patience, |due| {
@@ -159,7 +161,7 @@ impl Port {
         let ready = waiting.map(|it| it.any().unwrap_or(false));
         let (socket, _) = self.sockets.iter().zip(ready).find(|(_, ready)| *ready)?;
         let mut octets = vec![0; 65_535];
-        // An ICMP error of an earlier datagram counts as none.
+        // Treat an ICMP error caused by an earlier datagram as no data.
         let (length, remote) = socket.recv_from(&mut octets).ok()?;
         octets.truncate(length);
         Some((remote, octets))
@@ -168,7 +170,7 @@ impl Port {
     pub(crate) fn send(&self, transmit: &Transmit) {
         let [own, _] = &self.sockets;
         assert_eq!(transmit.local, self.address);
-        // What nobody listens for is repeated.
+        // Ignore send errors. If the peer is not listening yet, the message is retransmitted.
         let _ = own.send_to(&transmit.payload, transmit.remote);
     }
 }

@@ -1,5 +1,5 @@
-//! A member and a key server that deviate as routers may. They check every hash and signature
-//! of ours, and say "good" or "BAD".
+//! Tests against a scripted member and key server that emulate router quirks. The scripts verify
+//! every hash and signature they receive and print "good" or "BAD".
 
 use gdoi::crypto::SignatureForm;
 use gdoi::wire::{GroupPolicy, KeyDownload};

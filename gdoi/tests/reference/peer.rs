@@ -1,4 +1,4 @@
-//! `peer.py` as key server and as member, through several rekeys.
+//! Tests of registration and several rekeys against `peer.py`, as both key server and member.
 
 use gdoi::crypto::{Encoding, HashAlgorithm, SignatureForm};
 use gdoi::push::sender::PushMessage;
@@ -27,7 +27,7 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
         Some(16)
     );
 
-    // TEKs, then a new KEK, then a TEK under that.
+    // The script sends TEKs, then a new KEK, then a TEK under the new KEK.
     let first = registration.policy.kek.as_ref().expect("a KEK").spi;
     member.run("TEK under a new KEK", |member| {
         let new = |rekey: &gdoi::push::receiver::Accepted| {
@@ -36,7 +36,7 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
         member.rekeys.iter().any(new)
     });
     assert!(member.rekeys.iter().any(|it| it.new_kek.is_some()));
-    // When it ends, it deletes every TEK.
+    // The script deletes all TEKs when it shuts down.
     kill(server.id(), Signal::SIGTERM).expect("our own program");
     member.run("deletion", |member| {
         let last = member.rekeys.last();
@@ -86,7 +86,8 @@ fn its_member_registers_with_our_key_server_and_takes_rekeys_in_every_form() {
     });
 }
 
-/// A TEK, a new KEK, a TEK under that, and the end of the first TEK: each acknowledged.
+/// Sends four rekeys and waits for each acknowledgement: a TEK, a new KEK, a TEK under the new KEK,
+/// and the deletion of the original TEK.
 fn rekey(server: &mut KeyServer, hash: HashAlgorithm) {
     let new = RekeySpi([0x4e; 16]);
     let tek = |spi| {

@@ -1,4 +1,5 @@
-//! Authenticated encryption for IKE messages (RFC 5282, RFC 7634): key and salt together, explicit 8-octet IV.
+//! Authenticated encryption for IKE messages (RFC 5282, RFC 7634), using a key, a salt and an
+//! explicit 8-byte IV.
 
 use aws_lc_rs::aead;
 use zeroize::Zeroizing;
@@ -9,7 +10,7 @@ use crate::wire::sa::Transform;
 
 use super::secret::Secret;
 
-/// Octets of the salt that follows the key in the keying material.
+/// Length in bytes of the salt that follows the key in the keying material.
 pub const SALT_LENGTH: usize = 4;
 
 /// An AEAD cipher with its key length.
@@ -23,20 +24,20 @@ pub enum AeadAlgorithm {
     ChaCha20Poly1305,
 }
 
-/// A message or fragment is not authentic. There is no detail on purpose.
+/// A message or fragment failed its integrity check. The error deliberately carries no detail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("integrity check failed")]
 pub struct OpenError;
 
-/// A key cannot be made, or a plaintext is too long for the cipher.
+/// An error creating an AEAD key or encrypting a plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AeadError {
-    /// The keying material is not exactly key and salt.
+    /// The keying material is not exactly as long as the key plus the salt.
     #[error("keying material of {found} octets, {expected} needed")]
     KeyLength {
-        /// Octets of key and salt.
+        /// Combined length of the key and salt in bytes.
         expected: usize,
-        /// Octets given.
+        /// Actual length in bytes.
         found: usize,
     },
     /// The plaintext is longer than the cipher allows.
@@ -45,8 +46,8 @@ pub enum AeadError {
 }
 
 impl AeadAlgorithm {
-    /// The cipher of an encryption transform; `None` for those we do not have, and for those with an attribute we do
-    /// not know (RFC 7296 §3.3.6).
+    /// Returns the cipher for an encryption transform, or `None` if the transform is unsupported or
+    /// has an unknown attribute (RFC 7296 §3.3.6).
     pub fn from_transform(transform: &Transform) -> Option<Self> {
         if transform.has_unknown_attribute() {
             return None;
@@ -54,18 +55,18 @@ impl AeadAlgorithm {
         Self::from_id(EncryptionId(transform.id), transform.key_length())
     }
 
-    /// The cipher of a transform ID and Key Length attribute; `None` for those we do not have.
+    /// Returns the cipher for a transform ID and Key Length attribute, or `None` if unsupported.
     pub fn from_id(id: EncryptionId, key_bits: Option<u16>) -> Option<Self> {
         match (id, key_bits) {
             (EncryptionId::AES_GCM_16, Some(128)) => Some(Self::AesGcm128),
             (EncryptionId::AES_GCM_16, Some(256)) => Some(Self::AesGcm256),
-            // RFC 7634 §4: no Key Length attribute.
+            // ChaCha20-Poly1305 has no Key Length attribute (RFC 7634 §4).
             (EncryptionId::CHACHA20_POLY1305, None) => Some(Self::ChaCha20Poly1305),
             _ => None,
         }
     }
 
-    /// The encryption transform.
+    /// Returns the encryption transform for this cipher.
     pub fn transform(self) -> Transform {
         match self {
             Self::AesGcm128 => Transform::encryption(EncryptionId::AES_GCM_16, Some(128)),
@@ -74,7 +75,7 @@ impl AeadAlgorithm {
         }
     }
 
-    /// Octets of the key without salt.
+    /// Returns the key length in bytes, excluding the salt.
     pub fn key_length(self) -> usize {
         match self {
             Self::AesGcm128 => 16,
@@ -82,7 +83,7 @@ impl AeadAlgorithm {
         }
     }
 
-    /// Octets of key and salt, as they appear in keying material.
+    /// Returns the combined length of the key and salt in bytes.
     pub fn keying_material_length(self) -> usize {
         self.key_length() + SALT_LENGTH
     }
@@ -96,7 +97,7 @@ impl AeadAlgorithm {
     }
 }
 
-/// A cipher with key and salt, ready to use.
+/// An AEAD cipher initialized with a key and salt.
 pub struct AeadKey {
     key: aead::LessSafeKey,
     material: Secret,
@@ -104,10 +105,10 @@ pub struct AeadKey {
 }
 
 impl AeadKey {
-    /// A key from keying material: the key, then the salt.
+    /// Creates a key from keying material, which is the key followed by the salt.
     ///
     /// # Errors
-    /// [`AeadError::KeyLength`] when the material has another length.
+    /// [`AeadError::KeyLength`] if the material has the wrong length.
     pub fn new(algorithm: AeadAlgorithm, material: &[u8]) -> Result<Self, AeadError> {
         let wrong_length = AeadError::KeyLength {
             expected: algorithm.keying_material_length(),
@@ -125,17 +126,18 @@ impl AeadKey {
         })
     }
 
-    /// The cipher.
+    /// Returns the AEAD algorithm.
     pub fn algorithm(&self) -> AeadAlgorithm {
         self.algorithm
     }
 
-    /// Key and salt, as [`AeadKey::new`] took them.
+    /// Returns the key and salt that were passed to [`AeadKey::new`].
     pub fn material(&self) -> &Secret {
         &self.material
     }
 
-    /// Encrypts `octets` and appends the integrity check value. The IV must never repeat under one key.
+    /// Encrypts `octets` and appends the integrity check value. The IV must never repeat under one
+    /// key.
     ///
     /// # Errors
     /// [`AeadError::TooLong`] when the plaintext exceeds the cipher's limit.
@@ -153,7 +155,7 @@ impl AeadKey {
     /// Verifies and decrypts ciphertext followed by its integrity check value.
     ///
     /// # Errors
-    /// [`OpenError`] when it is not authentic.
+    /// [`OpenError`] if the integrity check fails.
     pub fn open(
         &self,
         iv: [u8; IV_LENGTH],

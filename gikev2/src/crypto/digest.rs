@@ -2,7 +2,7 @@
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
-/// SHA-256 of the parts in order.
+/// Returns the SHA-256 hash of the concatenated `parts`.
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
     parts.iter().for_each(|part| context.update(part));
@@ -11,8 +11,8 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     octets
 }
 
-/// SHA-1 of the parts in order. Only for NAT detection (RFC 7296 §2.23) and for naming authorities in CERTREQ
-/// (RFC 7296 §3.7), where it protects nothing.
+/// Returns the SHA-1 hash of the concatenated `parts`. Used only for NAT detection (RFC 7296 §2.23)
+/// and CA hashes in CERTREQ (RFC 7296 §3.7), neither of which is security-relevant.
 pub fn sha1(parts: &[&[u8]]) -> [u8; 20] {
     let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
     parts.iter().for_each(|part| context.update(part));

@@ -1,5 +1,7 @@
-//! Key exchange methods (RFC 5903, RFC 8031, FIPS 203): private values come from the caller's entropy, lengths are
-//! exact, and degenerate public values are refused (RFC 6989).
+//! Key exchange methods (RFC 5903, RFC 8031, FIPS 203).
+//!
+//! Private values are generated from the caller's entropy source. Public values that have the wrong
+//! length or are degenerate are rejected (RFC 6989).
 
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey};
 use ml_kem::kem::Decapsulate;
@@ -12,47 +14,49 @@ use crate::wire::registry::KeyExchangeMethod;
 
 use super::secret::Secret;
 
-/// Octets of an ML-KEM-768 encapsulation key.
+/// Length of an ML-KEM-768 encapsulation key in bytes.
 const ENCAPSULATION_KEY_LENGTH: usize = 1184;
-/// Octets of an ML-KEM-768 ciphertext.
+/// Length of an ML-KEM-768 ciphertext in bytes.
 const CIPHERTEXT_LENGTH: usize = 1088;
-/// Draws of a private scalar before giving up; one fails with probability below 2^-32.
+/// Maximum number of attempts to generate a valid private scalar. Each attempt fails with
+/// probability below 2^-32.
 const SCALAR_ATTEMPTS: usize = 16;
 
-/// Why a key exchange failed.
+/// A key exchange error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyExchangeError {
-    /// We do not have the method.
+    /// The key exchange method is not supported.
     #[error("key exchange method {0} is not supported")]
     Unsupported(KeyExchangeMethod),
-    /// The peer's value does not have the length of the method.
+    /// The peer's public value has the wrong length for the method.
     #[error("public value of {method}: {expected} octets needed, {found} found")]
     Length {
-        /// The method.
+        /// The key exchange method.
         method: KeyExchangeMethod,
-        /// Octets of a public value.
+        /// Expected length in bytes.
         expected: usize,
-        /// Octets received.
+        /// Received length in bytes.
         found: usize,
     },
-    /// The peer's value is not on the curve, of small order, or fails the FIPS 203 check.
+    /// The peer's public value is not on the curve, has small order, or fails the FIPS 203 check.
     #[error("public value of {0} is not valid")]
     InvalidPublicValue(KeyExchangeMethod),
-    /// The random source never gave a valid private value.
+    /// The random source did not produce a valid private value.
     #[error("random source gave no valid private value for {0}")]
     Entropy(KeyExchangeMethod),
 }
 
-/// An elliptic curve of the cryptographic library.
+/// Parameters of a supported elliptic curve.
 #[derive(Clone, Copy)]
 struct Curve {
     method: KeyExchangeMethod,
     algorithm: &'static agreement::Algorithm,
-    /// Octets of the private value.
+    /// Length of the private value in bytes.
     private_length: usize,
-    /// Octets of the value in the KE payload.
+    /// Length in bytes of the public value in the KE payload.
     public_length: usize,
-    /// The library's encoding of a point begins with 04 (uncompressed); the KE payload's does not (RFC 5903 §7).
+    /// Whether aws-lc-rs prefixes points with 0x04 (uncompressed). The KE payload omits this prefix
+    /// (RFC 5903 §7).
     has_point_prefix: bool,
 }
 
@@ -73,7 +77,7 @@ impl Curve {
         })
     }
 
-    /// Draws a private value; a scalar that is zero or not below the order is drawn again.
+    /// Generates a private key, retrying if the scalar is zero or not less than the group order.
     fn private_key(self, entropy: &mut dyn Entropy) -> Result<PrivateKey, KeyExchangeError> {
         let mut octets = Zeroizing::new(vec![0; self.private_length]);
         for _ in 0..SCALAR_ATTEMPTS {
@@ -93,7 +97,7 @@ impl Curve {
         Ok(public.as_ref().get(prefix..).unwrap_or_default().to_vec())
     }
 
-    /// The shared secret: for the NIST curves the x coordinate alone (RFC 5903 §7).
+    /// Computes the shared secret. For NIST curves this is only the x coordinate (RFC 5903 §7).
     fn agree(self, key: &PrivateKey, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         check_length(self.method, self.public_length, peer)?;
         let prefix: &[u8] = if self.has_point_prefix { &[4] } else { &[] };
@@ -124,7 +128,7 @@ fn check_length(
     })
 }
 
-/// Whether we have the method.
+/// Returns whether the key exchange method is supported.
 pub fn is_supported(method: KeyExchangeMethod) -> bool {
     method == KeyExchangeMethod::ML_KEM_768 || Curve::of(method).is_some()
 }
@@ -142,7 +146,7 @@ enum Private {
 }
 
 impl PendingKeyExchange {
-    /// Draws a private value.
+    /// Generates an ephemeral key pair.
     ///
     /// # Errors
     /// [`KeyExchangeError::Unsupported`], [`KeyExchangeError::Entropy`].
@@ -169,17 +173,18 @@ impl PendingKeyExchange {
         })
     }
 
-    /// The method.
+    /// Returns the key exchange method.
     pub fn method(&self) -> KeyExchangeMethod {
         self.method
     }
 
-    /// The value for our KE payload.
+    /// Returns the public value to send in the KE payload.
     pub fn public_value(&self) -> &[u8] {
         &self.public
     }
 
-    /// The shared secret. With ML-KEM a corrupted ciphertext gives an unrelated secret instead of an error.
+    /// Computes the shared secret. With ML-KEM, a corrupted ciphertext yields an unrelated secret
+    /// instead of an error.
     ///
     /// # Errors
     /// [`KeyExchangeError::Length`], [`KeyExchangeError::InvalidPublicValue`].
@@ -198,7 +203,8 @@ impl PendingKeyExchange {
     }
 }
 
-/// The responder's side in one step: its public value (for ML-KEM the ciphertext) and the shared secret.
+/// Performs the responder's side of a key exchange. Returns its public value (the ciphertext for
+/// ML-KEM) and the shared secret.
 ///
 /// # Errors
 /// [`KeyExchangeError`].
@@ -216,7 +222,7 @@ pub fn respond(
     Ok((curve.public_value(&key)?, secret))
 }
 
-/// ML-KEM-768 encapsulation with the FIPS 203 §7.2 check of the peer's key.
+/// Validates the peer's key (FIPS 203 §7.2) and performs ML-KEM-768 encapsulation.
 fn encapsulate(
     peer: &[u8],
     entropy: &mut dyn Entropy,

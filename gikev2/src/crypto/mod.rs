@@ -1,5 +1,5 @@
-//! Algorithms: secrets, pseudorandom functions, authenticated encryption, key exchange, signatures and
-//! certificates. Nothing here knows a message of the protocol.
+//! Cryptographic primitives: secrets, PRFs, AEAD, key exchange, signatures and certificates. This
+//! module is independent of protocol messages.
 
 pub mod aead;
 pub mod certificate;

@@ -6,7 +6,7 @@ use crate::wire::registry::PrfId;
 
 use super::secret::Secret;
 
-/// A pseudorandom function. Preferred key length and output length are the same for each.
+/// A pseudorandom function. For each variant, the preferred key length equals the output length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Prf {
     /// PRF_HMAC_SHA2_256.
@@ -17,16 +17,16 @@ pub enum Prf {
     HmacSha512,
 }
 
-/// prf+ was asked for more than 255 blocks, which RFC 7296 §2.13 does not define.
+/// The requested prf+ output exceeds the limit of 255 blocks (RFC 7296 §2.13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("prf+ cannot produce {length} octets")]
 pub struct TooLong {
-    /// Octets wanted.
+    /// Requested output length in bytes.
     pub length: usize,
 }
 
 impl Prf {
-    /// The function of a transform ID; `None` for those we do not have.
+    /// Returns the PRF for a transform ID, or `None` if unsupported.
     pub fn from_id(id: PrfId) -> Option<Self> {
         match id {
             PrfId::HMAC_SHA2_256 => Some(Self::HmacSha256),
@@ -36,7 +36,7 @@ impl Prf {
         }
     }
 
-    /// The transform ID.
+    /// Returns the transform ID.
     pub fn id(self) -> PrfId {
         match self {
             Self::HmacSha256 => PrfId::HMAC_SHA2_256,
@@ -45,7 +45,7 @@ impl Prf {
         }
     }
 
-    /// Octets of key and of output.
+    /// Returns the output length in bytes, which is also the preferred key length.
     pub fn length(self) -> usize {
         match self {
             Self::HmacSha256 => 32,
@@ -62,20 +62,21 @@ impl Prf {
         }
     }
 
-    /// `prf(key, parts in order)`.
+    /// Computes the PRF over the concatenated `parts`.
     pub fn compute(self, key: &[u8], parts: &[&[u8]]) -> Secret {
         compute_with(&hmac::Key::new(self.algorithm(), key), parts)
     }
 
-    /// Whether `tag` is `prf(key, parts in order)`, compared in constant time.
+    /// Returns whether `tag` equals the PRF of the concatenated `parts`, comparing in constant
+    /// time.
     pub fn verify(self, key: &[u8], parts: &[&[u8]], tag: &[u8]) -> bool {
         self.compute(key, parts).matches(tag)
     }
 
-    /// The first `length` octets of `prf+(key, seed parts in order)`.
+    /// Returns the first `length` bytes of prf+ over the concatenated `seed` parts.
     ///
     /// # Errors
-    /// [`TooLong`] beyond 255 blocks.
+    /// [`OutputTooLong`] if more than 255 blocks are needed.
     pub fn plus(self, key: &[u8], seed: &[&[u8]], length: usize) -> Result<Secret, TooLong> {
         let key = hmac::Key::new(self.algorithm(), key);
         let mut octets = Vec::with_capacity(length.saturating_add(self.length()));

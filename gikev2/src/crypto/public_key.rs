@@ -1,4 +1,4 @@
-//! Public keys as SubjectPublicKeyInfo, and verifying with them.
+//! SubjectPublicKeyInfo parsing and signature verification.
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA384_ASN1, ECDSA_P256_SHA512_ASN1, ECDSA_P384_SHA256_ASN1,
@@ -11,9 +11,9 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::signature::{LEAST_RSA_BITS, SignatureAlgorithm, SignatureError};
 
-/// Most octets of a SubjectPublicKeyInfo: an RSA key of 8192 bits with room to spare.
+/// Maximum size of a SubjectPublicKeyInfo in bytes, more than enough for an 8192-bit RSA key.
 const MOST_OCTETS: usize = 2048;
-/// Most bits of an RSA modulus.
+/// Maximum size of an RSA modulus in bits.
 const MOST_RSA_BITS: usize = 8192;
 
 const RSA_ENCRYPTION: &str = "1.2.840.113549.1.1.1";
@@ -23,7 +23,7 @@ const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 const ED25519_KEY: &str = "1.3.101.112";
 
-/// Kind of a public key.
+/// The type of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Rsa,
@@ -34,20 +34,21 @@ enum Kind {
     Ed25519,
 }
 
-/// A public key whose kind and size were checked.
+/// A public key whose type and size have been validated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey {
     kind: Kind,
-    /// The subjectPublicKey bits: RSAPublicKey, uncompressed point, or 32 octets.
+    /// The subjectPublicKey bits: RSAPublicKey, uncompressed point, or 32 bytes.
     key: Vec<u8>,
     spki: Vec<u8>,
 }
 
 impl PublicKey {
-    /// Reads a DER SubjectPublicKeyInfo with nothing behind it.
+    /// Parses a DER SubjectPublicKeyInfo, rejecting trailing data.
     ///
     /// # Errors
-    /// [`SignatureError::PublicKey`] for other kinds of keys, [`SignatureError::WeakKey`] for short RSA keys.
+    /// [`SignatureError::PublicKey`] for unsupported key types, [`SignatureError::WeakKey`] for
+    /// short RSA keys.
     pub fn from_spki(der: &[u8]) -> Result<Self, SignatureError> {
         if der.len() > MOST_OCTETS {
             return Err(SignatureError::PublicKey);
@@ -62,27 +63,30 @@ impl PublicKey {
         })
     }
 
-    /// The DER SubjectPublicKeyInfo.
+    /// Returns the DER SubjectPublicKeyInfo.
     pub fn spki(&self) -> &[u8] {
         &self.spki
     }
 
-    /// Whether it is the same key, however it is written: there are two ways for an RSA key.
+    /// Returns whether both keys have the same key bits. Ignores the algorithm identifier, which
+    /// has two forms for RSA.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.key == other.key
     }
 
-    /// Whether this kind of key can make signatures of the algorithm with this DER AlgorithmIdentifier.
+    /// Returns whether this key can be used with the signature algorithm given as a DER
+    /// AlgorithmIdentifier.
     pub fn supports(&self, algorithm_identifier: &[u8]) -> bool {
         SignatureAlgorithm::from_algorithm_identifier(algorithm_identifier)
             .is_some_and(|algorithm| self.verification(algorithm).is_some())
     }
 
-    /// Verifies `signature` over `message`. `algorithm_identifier` is the DER AlgorithmIdentifier of the AUTH payload.
+    /// Verifies `signature` over `message`. `algorithm_identifier` is the DER AlgorithmIdentifier
+    /// of the AUTH payload.
     ///
     /// # Errors
-    /// [`SignatureError::Algorithm`] when the algorithm is not on our list or not for this key,
-    /// [`SignatureError::Invalid`] when the signature does not verify.
+    /// [`SignatureError::Algorithm`] if the algorithm is unsupported or does not match the key,
+    /// [`SignatureError::Invalid`] if the signature does not verify.
     pub fn verify(
         &self,
         algorithm_identifier: &[u8],
@@ -95,12 +99,13 @@ impl PublicKey {
         self.verify_with(algorithm, message, signature)
     }
 
-    /// Whether this is an RSA key not bound to RSASSA-PSS.
+    /// Returns whether this is an RSA key that is not restricted to RSASSA-PSS.
     pub fn is_rsa(&self) -> bool {
         self.kind == Kind::Rsa
     }
 
-    /// The library's name of an algorithm, if it is one for this kind of key.
+    /// Returns the aws-lc-rs verifier for `algorithm`, or `None` if the algorithm does not match
+    /// the key type.
     pub(super) fn verification(
         &self,
         algorithm: SignatureAlgorithm,
@@ -124,7 +129,7 @@ impl PublicKey {
         })
     }
 
-    /// Verifies with an algorithm of the library.
+    /// Verifies `signature` with the given aws-lc-rs algorithm.
     pub(super) fn verify_with(
         &self,
         algorithm: &'static dyn VerificationAlgorithm,
@@ -148,7 +153,7 @@ fn kind(spki: &SubjectPublicKeyInfo<'_>) -> Result<Kind, SignatureError> {
     match spki.algorithm.algorithm.to_id_string().as_str() {
         RSA_ENCRYPTION => check_modulus(spki).map(|()| Kind::Rsa),
         RSASSA_PSS => {
-            // The parameters must be there, and they bind the key.
+            // The PSS parameters are required, and restrict the key to one signature algorithm.
             let algorithm = content(spki.raw)
                 .and_then(SignatureAlgorithm::at_start_of)
                 .ok_or(SignatureError::PublicKey)?;
@@ -176,7 +181,7 @@ fn check_modulus(spki: &SubjectPublicKeyInfo<'_>) -> Result<(), SignatureError> 
     }
 }
 
-/// What is inside a DER SEQUENCE that parsed before; only its header is skipped.
+/// Returns the contents of an already validated DER SEQUENCE by skipping its header.
 pub(super) fn content(sequence: &[u8]) -> Option<&[u8]> {
     let header = match sequence.get(1)? {
         0..=0x7f => 2,

@@ -1,55 +1,55 @@
-//! Octets that must not leak: erased when dropped, compared in constant time, never printed.
+//! Secret bytes that are zeroized on drop, compared in constant time and never printed.
 
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::Entropy;
 
-/// Secret octets: a key, a shared secret, keying material.
+/// Secret bytes: a key, a shared secret, keying material.
 ///
-/// There is no `Debug`, `Display`, `Clone` or serialisation on purpose. [`Secret::duplicate`] makes a second copy
-/// where the protocol needs one, and is easy to search for.
+/// There is no `Debug`, `Display`, `Clone` or serialisation on purpose. [`Secret::duplicate`] makes
+/// a second copy where the protocol needs one, and is easy to search for.
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// Takes octets over.
+    /// Creates a secret that takes ownership of `bytes`.
     pub fn new(octets: Vec<u8>) -> Self {
         Self(Zeroizing::new(octets))
     }
 
-    /// Copies octets.
+    /// Creates a secret from a copy of `bytes`.
     pub fn from_slice(octets: &[u8]) -> Self {
         Self::new(octets.to_vec())
     }
 
-    /// Draws `length` octets.
+    /// Generates a random secret of `length` bytes.
     pub fn random(length: usize, entropy: &mut dyn Entropy) -> Self {
         let mut octets = vec![0; length];
         entropy.fill(&mut octets);
         Self::new(octets)
     }
 
-    /// The octets. Whoever calls this must not copy them anywhere that outlives the secret.
+    /// Returns the secret bytes. The caller must not copy them anywhere that outlives the secret.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Number of octets.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are no octets.
+    /// Returns whether the secret is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A second copy, erased on its own.
+    /// Returns a copy that is zeroized independently.
     pub fn duplicate(&self) -> Self {
         Self::from_slice(&self.0)
     }
 
-    /// Whether the octets are equal, in time that depends only on the lengths.
+    /// Returns whether the secret equals `bytes`. The running time depends only on the lengths.
     pub fn matches(&self, octets: &[u8]) -> bool {
         self.0.as_slice().ct_eq(octets).into()
     }

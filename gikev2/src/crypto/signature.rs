@@ -1,6 +1,6 @@
-//! Signatures of AUTH payloads with method 14 (RFC 7427, RFC 8420): making them.
+//! Signing for AUTH payloads that use the Digital Signature method, number 14 (RFC 7427, RFC 8420).
 //!
-//! The list of algorithms is closed. SHA-1 and PKCS#1 v1.5 are not on it.
+//! Only a fixed set of algorithms is supported, which excludes SHA-1 and PKCS#1 v1.5.
 
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
 use aws_lc_rs::error::KeyRejected;
@@ -12,11 +12,12 @@ use aws_lc_rs::signature::{
 
 use crate::wire::HashAlgorithmId;
 
-/// Least bits of an RSA modulus.
+/// Minimum size of an RSA modulus in bits.
 pub const LEAST_RSA_BITS: usize = 2048;
 
-/// DER AlgorithmIdentifier of RSASSA-PSS with a hash of SHA-2, MGF1 with the same hash, and a salt of the hash's length
-/// (RFC 7427 A.4). The hashes' object identifiers differ in the last octet only.
+/// Returns the DER AlgorithmIdentifier of RSASSA-PSS with a SHA-2 hash, MGF1 with the same hash,
+/// and a hash-sized salt (RFC 7427 A.4). `hash` is the last byte of the hash OID, the only byte in
+/// which the OIDs differ.
 const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
     [
         0x30, 0x41, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a, 0x30, 0x34,
@@ -27,7 +28,7 @@ const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
     ]
 }
 
-/// DER AlgorithmIdentifier of ECDSA with a hash of SHA-2 (RFC 7427 A.3).
+/// Returns the DER AlgorithmIdentifier of ECDSA with a SHA-2 hash (RFC 7427 A.3).
 const fn ecdsa_identifier(hash: u8) -> [u8; 12] {
     [
         0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, hash,
@@ -37,27 +38,29 @@ const fn ecdsa_identifier(hash: u8) -> [u8; 12] {
 /// DER AlgorithmIdentifier of Ed25519 (RFC 8420 §2).
 const ED25519_IDENTIFIER: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
-/// A signature algorithm, hash included.
+/// A signature algorithm and its hash function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SignatureAlgorithm {
     /// ECDSA with SHA-256; the curve comes from the key.
     EcdsaSha256,
     /// ECDSA with SHA-384; the curve comes from the key.
     EcdsaSha384,
-    /// ECDSA with SHA-512; verified, never made.
+    /// ECDSA with SHA-512. Supported for verification only.
     EcdsaSha512,
     /// Ed25519.
     Ed25519,
-    /// RSASSA-PSS with SHA-256, MGF1 with SHA-256, salt of 32 octets.
+    /// RSASSA-PSS with SHA-256, MGF1 with SHA-256, salt of 32 bytes.
     RsaPssSha256,
-    /// RSASSA-PSS with SHA-384, MGF1 with SHA-384, salt of 48 octets; verified, never made.
+    /// RSASSA-PSS with SHA-384, MGF1 with SHA-384 and a 48-byte salt. Supported for verification
+    /// only.
     RsaPssSha384,
-    /// RSASSA-PSS with SHA-512, MGF1 with SHA-512, salt of 64 octets; verified, never made.
+    /// RSASSA-PSS with SHA-512, MGF1 with SHA-512 and a 64-byte salt. Supported for verification
+    /// only.
     RsaPssSha512,
 }
 
 impl SignatureAlgorithm {
-    /// Every algorithm we can verify.
+    /// All algorithms supported for verification.
     pub const ALL: [Self; 7] = [
         Self::EcdsaSha256,
         Self::EcdsaSha384,
@@ -68,7 +71,7 @@ impl SignatureAlgorithm {
         Self::RsaPssSha512,
     ];
 
-    /// Its DER AlgorithmIdentifier, exactly as it stands in AUTH payloads and GCAUTH transforms.
+    /// Returns the DER AlgorithmIdentifier used in AUTH payloads and GCAUTH transforms.
     pub fn algorithm_identifier(self) -> &'static [u8] {
         match self {
             Self::EcdsaSha256 => &const { ecdsa_identifier(2) },
@@ -81,22 +84,23 @@ impl SignatureAlgorithm {
         }
     }
 
-    /// The algorithm of an AlgorithmIdentifier, compared octet by octet; `None` for those not on the list.
+    /// Returns the algorithm whose AlgorithmIdentifier is exactly `der`, or `None` if unsupported.
     pub fn from_algorithm_identifier(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| algorithm.algorithm_identifier() == der)
     }
 
-    /// The algorithm whose AlgorithmIdentifier `der` begins with. An AlgorithmIdentifier is complete in itself, so what
-    /// follows cannot be a part of it.
+    /// Returns the algorithm whose AlgorithmIdentifier is a prefix of `der`. DER is
+    /// self-delimiting, so trailing bytes cannot belong to the identifier.
     pub(super) fn at_start_of(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
     }
 
-    /// The hash a peer must have announced in SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
+    /// Returns the hash that the peer must have announced in SIGNATURE_HASH_ALGORITHMS
+    /// (RFC 7427 §4).
     pub fn hash(self) -> HashAlgorithmId {
         match self {
             Self::EcdsaSha256 | Self::RsaPssSha256 => HashAlgorithmId::SHA2_256,
@@ -107,22 +111,23 @@ impl SignatureAlgorithm {
     }
 }
 
-/// Why a key or signature cannot be used. There is no detail about a signature on purpose.
+/// An error loading a key, signing or verifying. Verification failures deliberately carry no
+/// detail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    /// The private key is not of a kind we can sign with.
+    /// The private key type is not supported.
     #[error("the private key is not an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PrivateKey,
-    /// The public key is not a SubjectPublicKeyInfo of a kind we know.
+    /// The public key is not a SubjectPublicKeyInfo of a supported type.
     #[error("the public key is not one of an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PublicKey,
     /// The RSA key is too short.
     #[error("the RSA key has {bits} bits, at least {LEAST_RSA_BITS} are needed")]
     WeakKey {
-        /// Bits of the modulus.
+        /// Size of the modulus in bits.
         bits: usize,
     },
-    /// The algorithm is not accepted, or not with this kind of key.
+    /// The algorithm is unsupported or does not match the key type.
     #[error("the signature algorithm is not accepted for this key")]
     Algorithm,
     /// The signature does not verify.
@@ -133,25 +138,25 @@ pub enum SignatureError {
     Signing,
 }
 
-/// Signs with a private key that it alone holds.
+/// A signer that uses a private key without exposing it.
 pub trait Signer: Send + Sync {
-    /// The algorithm of every signature.
+    /// Returns the signature algorithm.
     fn algorithm(&self) -> SignatureAlgorithm;
 
-    /// Signs `message`; the algorithm hashes by itself.
+    /// Signs `message`, which the caller must not hash first.
     ///
     /// # Errors
     /// [`SignatureError::Signing`].
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignatureError>;
 
-    /// Octets of a signature. ECDSA signatures are DER and may be shorter than this.
+    /// Returns the maximum signature length in bytes. DER-encoded ECDSA signatures may be shorter.
     fn signature_length(&self) -> usize;
 
-    /// DER SubjectPublicKeyInfo of the public key.
+    /// Returns the public key as a DER SubjectPublicKeyInfo.
     fn public_key_spki(&self) -> &[u8];
 }
 
-/// A [`Signer`] on a private key in memory.
+/// A [`Signer`] backed by an in-memory private key.
 pub struct PrivateKey {
     key: Key,
     algorithm: SignatureAlgorithm,
@@ -165,10 +170,12 @@ enum Key {
 }
 
 impl PrivateKey {
-    /// Takes a PKCS#8 DER private key: RSA (then RSASSA-PSS with SHA-256), ECDSA P-256 or P-384, or Ed25519.
+    /// Parses a PKCS#8 DER private key: RSA, ECDSA P-256 or P-384, or Ed25519. RSA keys sign with
+    /// RSASSA-PSS and SHA-256.
     ///
     /// # Errors
-    /// [`SignatureError::PrivateKey`] when it is something else, [`SignatureError::WeakKey`] for a short RSA key.
+    /// [`SignatureError::PrivateKey`] for other key types, [`SignatureError::WeakKey`] for a short
+    /// RSA key.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self, SignatureError> {
         if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
             return Self::new(Key::Ed25519(key), SignatureAlgorithm::Ed25519);
@@ -177,11 +184,11 @@ impl PrivateKey {
             .or_else(|_| Self::rsa(RsaKeyPair::from_pkcs8(der)))
     }
 
-    /// Takes a DER private key as programs write them: as [`Self::from_pkcs8`], or of the same kinds in SEC1 (RFC 5915) or
-    /// PKCS#1 (RFC 8017 A.1.2).
+    /// Parses a DER private key in PKCS#8, SEC1 (RFC 5915) or PKCS#1 (RFC 8017 A.1.2) format.
+    /// Supports the same key types as [`Self::from_pkcs8`].
     ///
     /// # Errors
-    /// As [`Self::from_pkcs8`].
+    /// See [`Self::from_pkcs8`].
     pub fn from_der(der: &[u8]) -> Result<Self, SignatureError> {
         match Self::from_pkcs8(der) {
             Err(SignatureError::PrivateKey) => {}

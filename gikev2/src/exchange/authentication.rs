@@ -1,8 +1,9 @@
-//! Proof of identity in GSA_AUTH and IKE_AUTH: pre-shared keys and certificates (RFC 7296 §2.15, RFC 7427).
+//! Pre-shared key and certificate authentication in GSA_AUTH and IKE_AUTH (RFC 7296 §2.15,
+//! RFC 7427).
 //!
-//! What is proven is always the whole opening of the IKE SA: the prover's IKE_SA_INIT message, the other's nonce, the
-//! prover's identity and every IKE_INTERMEDIATE message. NULL authentication, SHA-1 and PKCS#1 signatures do not
-//! exist here.
+//! The AUTH payload always covers the sender's IKE_SA_INIT message, the peer's nonce, the sender's
+//! identity and every IKE_INTERMEDIATE message. NULL authentication, SHA-1 and PKCS#1 signatures
+//! are not supported.
 
 use std::sync::Arc;
 
@@ -21,10 +22,11 @@ use crate::wire::{
 use super::key_schedule::{KeySchedule, Role};
 use super::payloads::Payloads;
 
-/// What a pre-shared key is padded with (RFC 7296 §2.15).
+/// The pad string for pre-shared key authentication (RFC 7296 §2.15).
 const KEY_PAD: &[u8] = b"Key Pad for IKEv2";
 
-/// Hashes of signatures we can verify (RFC 7427 §4); Identity stands for Ed25519 (RFC 8420).
+/// Hash algorithms supported for signature verification (RFC 7427 §4). Ed25519 uses the Identity
+/// hash (RFC 8420).
 pub(crate) const VERIFIABLE_HASHES: [HashAlgorithmId; 4] = [
     HashAlgorithmId::SHA2_256,
     HashAlgorithmId::SHA2_384,
@@ -32,53 +34,54 @@ pub(crate) const VERIFIABLE_HASHES: [HashAlgorithmId; 4] = [
     HashAlgorithmId::IDENTITY,
 ];
 
-/// Looks up a member's pre-shared key.
+/// A store of members' pre-shared keys.
 ///
-/// The look-up should take the same time for known and unknown identities as far as it can; what follows it does.
+/// As far as possible, a lookup should take the same time for known and unknown identities. The
+/// AUTH verification that follows already does.
 pub trait PreSharedKeys: Send + Sync {
-    /// The key shared with `identity`, if there is one.
+    /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;
 }
 
-/// Our certificate with its key, and whom we trust.
+/// The local certificate chain, its private key, and the trust anchors for verifying peers.
 #[derive(Clone)]
 pub struct CertificateCredentials {
-    /// DER certificates: ours first, then intermediates. The trust anchor itself is not sent.
+    /// DER certificates: the leaf first, then intermediates. The trust anchor is not sent.
     pub chain: Vec<Vec<u8>>,
-    /// Signs with the key of the first certificate.
+    /// The signer for the leaf certificate's private key.
     pub signer: Arc<dyn Signer>,
-    /// Authorities whose certificates we accept from the peer.
+    /// The CAs trusted to issue peer certificates.
     pub trust_anchors: Arc<TrustAnchors>,
 }
 
 impl CertificateCredentials {
-    /// Whether they can prove `identity` to anybody.
+    /// Checks that these credentials can authenticate as `identity`.
     ///
     /// # Errors
-    /// [`OwnCertificateError`], for what only other files or another identity mend.
+    /// [`LocalCertificateError`] if the certificate, key or identity has to be changed.
     pub fn can_prove(&self, identity: &Identification) -> Result<(), OwnCertificateError> {
         certificate::can_prove(&self.chain, self.signer.public_key_spki(), identity)
     }
 
-    /// The subject of our certificate as an identity.
+    /// Returns the leaf certificate's subject as an IKE identity.
     ///
     /// # Errors
-    /// [`CertificateError`] when it cannot be read.
+    /// [`CertificateError`] if the certificate cannot be parsed.
     pub fn distinguished_name(&self) -> Result<Identification, CertificateError> {
         let own = self.chain.first().ok_or(CertificateError::Missing)?;
         certificate::subject_der(own).map(|name| Identification::distinguished_name(&name))
     }
 
-    /// What a peer that trusts the same authorities finds at `unix_time` (seconds).
+    /// Verifies the local chain against the local trust anchors at `unix_time` (seconds).
     ///
     /// # Errors
-    /// [`CertificateError`], by which it would refuse us.
+    /// The [`CertificateError`] with which a peer that trusts the same CAs would reject the chain.
     pub fn as_seen_by_peers(&self, unix_time: u64) -> Result<(), CertificateError> {
         let chain: Vec<&[u8]> = self.chain.iter().map(Vec::as_slice).collect();
         self.trust_anchors.verify(&chain, unix_time).map(|_| ())
     }
 
-    /// The certificate request that names the authorities we trust.
+    /// Returns a CERTREQ payload that lists the trusted CAs.
     pub(crate) fn certificate_request(&self) -> CertificateRequest {
         CertificateRequest {
             encoding: CertificateEncoding::X509_SIGNATURE,
@@ -87,21 +90,22 @@ impl CertificateCredentials {
     }
 }
 
-/// How a member proves who it is, and how it checks the key server in return.
+/// The credentials that a member uses to authenticate itself and to verify the key server.
 pub enum Credentials {
-    /// One key shared with the key servers; both sides prove that they know it.
+    /// A key shared with the key servers, which authenticates both sides.
     PreSharedKey(Secret),
-    /// A certificate; the key server must prove itself with one as well.
+    /// A certificate. The key server must also authenticate with a certificate.
     Certificate(CertificateCredentials),
 }
 
-/// Why a proof of identity was refused, or could not be made. For our own records; a peer hears none of it.
+/// An error verifying or creating an AUTH payload. Used for local logs only and never sent to the
+/// peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthenticationError {
     /// There is no AUTH or identification payload.
     #[error("no proof of identity")]
     Missing,
-    /// The method is not one we accept.
+    /// The authentication method is not accepted.
     #[error("authentication method {0} is not accepted")]
     Method(AuthenticationMethod),
     /// There is no pre-shared key for the identity.
@@ -116,24 +120,24 @@ pub enum AuthenticationError {
     /// The signature does not verify, or its algorithm is not accepted.
     #[error("wrong signature")]
     Signature,
-    /// The identity is proven, but it is not that of a key server we may listen to.
+    /// The peer authenticated, but its identity is not an allowed key server.
     #[error("the identity is not one of the allowed key servers")]
     IdentityNotAllowed,
-    /// The peer cannot verify what our key signs, or signing failed.
+    /// The peer does not support the local key's signature hash, or signing failed.
     #[error("we cannot prove our own identity to this peer")]
     Own,
 }
 
-/// The two IKE_SA_INIT messages, octet by octet as sent and received.
+/// The exact bytes of the IKE_SA_INIT request and response.
 #[derive(Default)]
 pub(crate) struct Transcript {
-    /// The last request.
+    /// The most recent IKE_SA_INIT request.
     pub(crate) request: Vec<u8>,
-    /// The answer to it.
+    /// The IKE_SA_INIT response.
     pub(crate) response: Vec<u8>,
 }
 
-/// What every proof in one IKE SA rests on.
+/// The IKE SA state needed to create and verify AUTH payloads.
 pub(crate) struct Proofs<'a> {
     pub(crate) schedule: &'a KeySchedule,
     pub(crate) transcript: &'a Transcript,
@@ -142,7 +146,8 @@ pub(crate) struct Proofs<'a> {
 }
 
 impl Proofs<'_> {
-    /// InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3). `identity` is IDi' or IDr'.
+    /// Returns InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3).
+    /// `identity` is IDi' or IDr'.
     fn octets(&self, prover: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
         let opening = self.schedule.opening();
         let (message, nonce) = match prover {
@@ -166,7 +171,7 @@ impl Proofs<'_> {
         prf.compute(padded.as_bytes(), &[&self.octets(prover, identity)])
     }
 
-    /// Our proof with a pre-shared key.
+    /// Creates the AUTH payload for pre-shared key authentication.
     pub(crate) fn prove_shared_key(
         &self,
         prover: Role,
@@ -176,7 +181,7 @@ impl Proofs<'_> {
         Authentication::SharedKey(self.mic(prover, &identity.body(), key).as_bytes().to_vec())
     }
 
-    /// Checks the peer's proof with a pre-shared key, in constant time.
+    /// Verifies the peer's pre-shared key AUTH data in constant time.
     pub(crate) fn verify_shared_key(
         &self,
         prover: Role,
@@ -191,7 +196,8 @@ impl Proofs<'_> {
         Ok(())
     }
 
-    /// The CERT payloads of our proof with a certificate and its AUTH, for a peer that can verify signatures over `hashes`.
+    /// Creates the CERT and AUTH payloads for certificate authentication. `hashes` lists the
+    /// signature hashes that the peer supports.
     pub(crate) fn prove_certificate(
         &self,
         prover: Role,
@@ -213,7 +219,8 @@ impl Proofs<'_> {
         Ok((chain.map(Payload::Certificate).collect(), authentication))
     }
 
-    /// Checks the certificate in the peer's `message` at `unix_time` (seconds), that it covers the identity, and the signature.
+    /// Verifies the peer's certificate chain at `unix_time` (seconds), checks that it matches
+    /// `identity`, and verifies the AUTH signature.
     pub(crate) fn verify_certificate(
         &self,
         prover: Role,

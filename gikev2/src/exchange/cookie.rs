@@ -1,7 +1,7 @@
-//! Cookies: proof that a source address is real, without keeping state (RFC 7296 §2.6).
+//! Stateless cookies that verify an initiator's source address (RFC 7296 §2.6).
 //!
-//! A cookie is a version octet and a MAC over Ni, the address and SPIi under a secret that nobody else knows. The
-//! secret is replaced regularly; cookies of the one before it are still accepted.
+//! A cookie is a version byte followed by a MAC over Ni, the address and SPIi, keyed with a local
+//! secret. The secret is rotated periodically. Cookies from the previous secret are still accepted.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::crypto::prf::Prf;
 use crate::wire::IkeSpi;
 use crate::{Entropy, Secret};
 
-/// Octets of a cookie secret.
+/// Length of a cookie secret in bytes.
 const SECRET_LENGTH: usize = 32;
 
 struct Generation {
@@ -18,7 +18,7 @@ struct Generation {
     secret: Secret,
 }
 
-/// Makes and checks cookies.
+/// Generator and verifier of IKE cookies.
 pub(crate) struct CookieJar {
     current: Generation,
     previous: Option<Generation>,
@@ -27,7 +27,7 @@ pub(crate) struct CookieJar {
 }
 
 impl CookieJar {
-    /// A jar with a fresh secret that is replaced every `lifetime`.
+    /// Creates a generator with a random secret that is rotated every `lifetime`.
     pub(crate) fn new(now: Instant, lifetime: Duration, entropy: &mut dyn Entropy) -> Self {
         let current = Generation {
             version: 0,
@@ -41,7 +41,7 @@ impl CookieJar {
         }
     }
 
-    /// Replaces the secret when its time is over. Cheap to call often.
+    /// Rotates the secret if it has expired. Cheap to call often.
     pub(crate) fn rotate(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now < self.rotates {
             return;
@@ -57,12 +57,12 @@ impl CookieJar {
         self.rotates = now + self.lifetime;
     }
 
-    /// The cookie for an initiator.
+    /// Generates the cookie for an initiator.
     pub(crate) fn bake(&self, nonce: &[u8], remote: SocketAddr, initiator: IkeSpi) -> Vec<u8> {
         bake(&self.current, nonce, remote, initiator)
     }
 
-    /// Whether `cookie` is one of ours for this initiator.
+    /// Returns whether `cookie` is valid for this initiator.
     pub(crate) fn accepts(
         &self,
         cookie: &[u8],

@@ -9,12 +9,12 @@ pub const NAT_TRAVERSAL_PORT: u16 = 4500;
 
 pub use crate::wire::header::NON_ESP_MARKER;
 
-/// Whether IKE messages between these two carry the marker: when either speaks from port 4500.
+/// Returns whether IKE messages need the non-ESP marker, which is the case if either port is 4500.
 fn carries_marker(local: SocketAddr, remote: SocketAddr) -> bool {
     local.port() == NAT_TRAVERSAL_PORT || remote.port() == NAT_TRAVERSAL_PORT
 }
 
-/// Puts the marker in front of `message` when it travels from or to port 4500.
+/// Prepends the non-ESP marker to `message` if either port is 4500.
 pub fn with_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Vec<u8> {
     if !carries_marker(local, remote) {
         return message;
@@ -25,7 +25,8 @@ pub fn with_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> V
     datagram
 }
 
-/// The IKE message inside a datagram; `None` for ESP, keep-alives and short datagrams on port 4500.
+/// Returns the IKE message in a datagram, or `None` for ESP, keepalives and short datagrams on
+/// port 4500.
 pub fn without_marker(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> Option<&[u8]> {
     if !carries_marker(local, remote) {
         return Some(datagram);
@@ -34,23 +35,26 @@ pub fn without_marker(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) ->
     if local.port() == NAT_TRAVERSAL_PORT {
         return stripped;
     }
-    // A NAT may have chosen 4500 as the source port of a peer that speaks to our other port without marker.
+    // The marker is optional here, because a NAT may have mapped the source port of a peer that
+    // sends no marker to 4500.
     Some(stripped.unwrap_or(datagram))
 }
 
-/// The way by which a request came, and its answer goes back.
+/// The addresses and framing of a request, used to send the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// Our address and port.
+    /// The local address and port.
     pub local: SocketAddr,
     /// The peer's address and port.
     pub remote: SocketAddr,
-    /// Whether the request had the marker. The ports do not tell: a NAT may choose 4500 as the source port of any peer.
+    /// Whether the request had the non-ESP marker. This cannot be inferred from the ports, because
+    /// a NAT may map any peer's source port to 4500.
     marked: bool,
 }
 
 impl Arrival {
-    /// How a datagram came, and the IKE message in it; `None` as for [`without_marker`].
+    /// Returns a datagram's reply path and IKE message, or `None` if [`strip_non_esp_marker`] finds
+    /// no IKE message.
     pub fn of(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> Option<(Self, &[u8])> {
         let message = without_marker(local, remote, datagram)?;
         let arrival = Self {
@@ -61,7 +65,7 @@ impl Arrival {
         Some((arrival, message))
     }
 
-    /// The datagram that takes `message` back, in the form in which the request came.
+    /// Builds the datagram that sends `message` to the peer, with the same framing as the request.
     pub fn answer(self, message: Vec<u8>) -> Transmit {
         let Self { local, remote, .. } = self;
         let payload = if self.marked {

@@ -1,4 +1,5 @@
-//! What a key server delivers over an IKE SA, read and unwrapped: policy and keys, new ones, or a refusal.
+//! Parsed and unwrapped results that a key server sends over an IKE SA: registrations, in-band
+//! rekeys and rejections.
 
 use crate::Secret;
 use crate::exchange::proposal::IkeProposal;
@@ -8,9 +9,10 @@ use crate::wire::{
     Delete, GroupSecurityAssociation, Identification, Notify, NotifyType, RekeySpi, Spi,
 };
 
-/// Everything a registration gave us. Keys are unwrapped and have the exact lengths their SAs need.
+/// The policy and keys received in a registration. Keys are unwrapped and their lengths are
+/// validated.
 pub struct Registration {
-    /// The group that was asked for.
+    /// The requested group.
     pub group: Identification,
     /// Policy, structurally validated (RFC 9838 §4.4).
     pub gsa: GroupSecurityAssociation,
@@ -18,21 +20,22 @@ pub struct Registration {
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// The tree keys from just below the Rekey SA's key to our leaf; empty without LKH (RFC 9838 §3.3).
+    /// The LKH keys from just below the Rekey SA's key down to this member's leaf. Empty without
+    /// LKH (RFC 9838 §3.3).
     pub working_key_path: WorkingKeyPath,
     /// DER SubjectPublicKeyInfo that verifies GSA_REKEY signatures.
     pub auth_key: Option<Vec<u8>>,
-    /// Sender-IDs for our exclusive use.
+    /// Sender-IDs assigned exclusively to this member.
     pub sender_ids: Vec<u32>,
-    /// Identifier to put in acknowledgements, when the key server wants them.
+    /// The identifier to include in rekey acknowledgements, if the key server requests them.
     pub registration_id: Option<u64>,
-    /// What private-use numbers in the rekeys of this group mean.
+    /// The interpretation of private-use numbers in this group's rekeys.
     pub private: PrivateUse,
-    /// Key of acknowledgements.
+    /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,
-    /// The key server's proven identity.
+    /// The key server's authenticated identity.
     pub peer: Identification,
-    /// What protects the IKE SA it came over.
+    /// The algorithms of the IKE SA used for the registration.
     pub proposal: IkeProposal,
 }
 
@@ -48,22 +51,23 @@ impl std::fmt::Debug for Registration {
             .finish_non_exhaustive()
     }
 }
-/// New keys, or deletions, that came over the IKE SA. Keys are unwrapped and have the exact lengths their SAs need.
+/// New keys or SA deletions received over the IKE SA. Keys are unwrapped and their lengths are
+/// validated.
 pub struct InbandRekey {
-    /// Message ID of the request that brought them.
+    /// Message ID of the GSA_INBAND_REKEY request.
     pub message_id: u32,
-    /// New policy; `None` in a message that only deletes.
+    /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<GroupSecurityAssociation>,
-    /// Keying material of a new Rekey SA (GSK_e ‖ GSK_w); hand it to
+    /// Keying material of a new Rekey SA (GSK_e ‖ GSK_w), to be passed to
     /// [`Receiver::handle_inband`](crate::rekey::receiver::Receiver::handle_inband).
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each new data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// What to delete.
+    /// The SAs to delete.
     pub deletes: Deletes,
-    /// Rekey SAs to delete by name.
+    /// SPIs of the Rekey SAs to delete.
     pub deleted_rekey_sas: Vec<RekeySpi>,
-    /// Notifications.
+    /// The message's Notify payloads.
     pub notifies: Vec<Notify>,
 }
 
@@ -85,11 +89,13 @@ pub struct Deletes {
     pub data: Vec<Spi>,
     /// Whether all data SAs are to be deleted.
     pub all_data: bool,
-    /// Whether this member is out of the group. To stay it must register again, after a random delay.
+    /// Whether this member was excluded from the group. To rejoin, it must register again after a
+    /// random delay.
     pub excluded: bool,
 }
 
-/// Sums up the Delete payloads. The Delete of an IKE SA has no meaning here and is ignored.
+/// Merges the Delete payloads and also returns the SPIs of deleted Rekey SAs. Ignores a Delete for
+/// the IKE SA.
 pub(crate) fn read_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
     let mut deletes = Deletes::default();
     let mut rekey_sas = Vec::new();
@@ -122,21 +128,22 @@ pub(crate) fn read_deletes(payloads: &[Delete]) -> (Deletes, Vec<RekeySpi>) {
     }
     (deletes, rekey_sas)
 }
-/// Why a registration is refused. The member hears exactly this and nothing more (RFC 9838 §4.7).
+/// The reason a registration is rejected. The member receives no further detail (RFC 9838 §4.7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// The group does not exist here.
+    /// The group does not exist on this key server.
     InvalidGroupId,
-    /// This identity may not be in the group.
+    /// The member's identity is not authorized to join the group.
     AuthorizationFailed,
-    /// A problem of the group and not of the member: try again later.
+    /// Registration failed for a reason unrelated to the member, which should retry later.
     RegistrationFailed,
-    /// The member's capabilities do not cover the group's policy, or the group does not accept what protects the IKE SA.
+    /// The member does not support the group's policy, or the group does not accept the IKE SA's
+    /// algorithms.
     NoProposalChosen,
 }
 
 impl Refusal {
-    /// The notification that carries it.
+    /// Returns the error notification type for this rejection.
     pub fn notify_type(self) -> NotifyType {
         match self {
             Self::InvalidGroupId => NotifyType::INVALID_GROUP_ID,
@@ -146,7 +153,7 @@ impl Refusal {
         }
     }
 
-    /// The refusal a notification carries, if it is one.
+    /// Returns the rejection that corresponds to `notify_type`, if any.
     pub fn from_notify_type(notify_type: NotifyType) -> Option<Self> {
         match notify_type {
             NotifyType::INVALID_GROUP_ID => Some(Self::InvalidGroupId),

@@ -1,5 +1,7 @@
-//! Matching the keys of a KD payload to the policies of a GSA payload (RFC 9838 §4.4, §4.5): what registration and
-//! GSA_REKEY have in common. Everything is checked; nothing is installed. The key server writes its KD payloads here too.
+//! Builds KD payloads and matches their keys to the policies of a GSA payload
+//! (RFC 9838 §4.4, §4.5).
+//!
+//! Used by both registration and GSA_REKEY. Keys are validated here but not installed.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +15,7 @@ use crate::wire::{
 
 use super::policy::{Mismatch, data_cipher, rekey_cipher};
 
-/// The keys of a Rekey SA from its keying material, which must have the exact length.
+/// Splits keying material into the keys of a Rekey SA. Fails if the length is wrong.
 pub(crate) fn rekey_keys(
     policy: &RekeySaPolicy,
     material: &Secret,
@@ -23,7 +25,7 @@ pub(crate) fn rekey_keys(
         .map_err(|_| "the Rekey SA's keying material has the wrong length")
 }
 
-/// Unwraps the key of every data SA: one bag for each policy and one policy for each bag.
+/// Unwraps the key of every data SA. Key bags and policies must match one to one.
 pub(crate) fn data_keys(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
@@ -55,7 +57,7 @@ pub(crate) fn data_keys(
     Ok(keys)
 }
 
-/// `key` under the default key wrap key.
+/// Wraps `key` with the default key wrap key.
 pub(crate) fn wrapped(
     default_key: &Secret,
     key_id: u32,
@@ -68,7 +70,8 @@ pub(crate) fn wrapped(
     })
 }
 
-/// A KD payload: the SA_KEYs of a Rekey SA, the keys of ESP under the default key, and the Member Key Bag unless it is empty.
+/// Builds a KD payload from the Rekey SA's SA_KEYs, the ESP keys and the Member Key Bag. ESP keys
+/// are wrapped with the default key. An empty Member Key Bag is omitted.
 pub(crate) fn key_download<'a>(
     default_key: &Secret,
     rekey: Option<(RekeySpi, Vec<WrappedKey>)>,

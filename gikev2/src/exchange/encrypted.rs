@@ -1,4 +1,5 @@
-//! Seals and opens the payloads SK (RFC 7296 §3.14, RFC 5282) and SKF (RFC 7383 §2.5) with an AEAD cipher.
+//! Seals and opens the payloads SK (RFC 7296 §3.14, RFC 5282) and SKF (RFC 7383 §2.5) with an AEAD
+//! cipher.
 
 use zeroize::Zeroizing;
 
@@ -13,10 +14,10 @@ use crate::wire::writer::length_u16;
 use crate::wire::{Header, PayloadType, WriteError};
 
 impl EncryptedPayload<'_> {
-    /// Verifies and decrypts.
+    /// Verifies and decrypts the inner payload chain.
     ///
     /// # Errors
-    /// [`OpenError`] without detail: the message must be dropped silently.
+    /// [`OpenError`], in which case the message must be dropped silently.
     pub fn open(&self, key: &AeadKey) -> Result<Chain, OpenError> {
         Ok(Chain {
             first: self.first_inner,
@@ -26,16 +27,16 @@ impl EncryptedPayload<'_> {
 }
 
 impl EncryptedFragment<'_> {
-    /// Verifies and decrypts this part of the inner chain.
+    /// Verifies and decrypts this fragment of the inner payload chain.
     ///
     /// # Errors
-    /// [`OpenError`] without detail: the fragment must be dropped silently.
+    /// [`OpenError`], in which case the fragment must be dropped silently.
     pub fn open(&self, key: &AeadKey) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         open_padded(key, self.associated_data, self.body)
     }
 }
 
-/// Opens IV, ciphertext and ICV, and takes the padding off.
+/// Verifies and decrypts `body` (IV, ciphertext and ICV) and removes the padding.
 pub(crate) fn open_padded(
     key: &AeadKey,
     associated_data: &[u8],
@@ -52,12 +53,13 @@ pub(crate) fn open_padded(
     Ok(octets)
 }
 
-/// A whole message: header, SK payload with the chain inside. The header's Next Payload is set here.
+/// Builds a message from `header` and an SK payload that encrypts `chain`. Sets the header's Next
+/// Payload field.
 ///
 /// `iv` must never repeat under the key (RFC 5282 §3).
 ///
 /// # Errors
-/// [`WriteError::TooLong`] when the chain does not fit one SK payload.
+/// [`WriteError::TooLong`] if the chain does not fit in one SK payload.
 pub fn seal(
     header: &Header,
     key: &AeadKey,
@@ -70,11 +72,11 @@ pub fn seal(
     Ok(message)
 }
 
-/// One fragment message holding `part` of the chain. `first_inner` goes into fragment 1 only; the header's Next
-/// Payload is set here.
+/// Builds a fragment message that encrypts `part` of the payload chain. Only fragment 1 carries
+/// `first_inner`. Sets the header's Next Payload field.
 ///
 /// # Errors
-/// [`WriteError`] when the part does not fit, or the position is not 1 to total.
+/// [`WriteError`] if `part` is too long or the fragment number is not between 1 and the total.
 pub fn seal_fragment(
     header: &Header,
     key: &AeadKey,
@@ -105,7 +107,8 @@ pub fn seal_fragment(
     Ok(message)
 }
 
-/// The IKE header, and the generic header of its only payload: SK or SKF of `length` octets that begins with `head`.
+/// Encodes the IKE header and the generic header of an SK or SKF payload of `length` bytes. `head`
+/// holds the payload's Next Payload and flags bytes.
 fn headers(
     header: &Header,
     next_payload: PayloadType,
@@ -125,8 +128,8 @@ fn headers(
     Ok([&header[..], &head, &length].concat())
 }
 
-/// Appends IV, ciphertext of `plaintext` with an empty padding, and ICV. What the message holds so far is the
-/// associated data.
+/// Encrypts `plaintext` with zero-length padding and appends the IV, ciphertext and ICV to
+/// `message`. The existing contents of `message` are the associated data.
 pub(crate) fn seal_padded(
     message: &mut Vec<u8>,
     key: &AeadKey,
@@ -148,13 +151,14 @@ pub(crate) fn seal_padded(
     Ok(())
 }
 
-/// What a GSA_REKEY signature (RFC 9838 §2.4.1.1) and IntAuth (RFC 9242 §3.3.2) cover: `A | P`, header and SK header with
-/// lengths as if IV, padding and ICV were absent, and the inner chain unencrypted.
+/// Returns the bytes `A | P` covered by a GSA_REKEY signature (RFC 9838 §2.4.1.1) or IntAuth
+/// (RFC 9242 §3.3.2).
 ///
-/// `flags` is the second octet of the SK header as sent.
+/// `A` is the IKE header and SK header, with lengths that exclude the IV, padding and ICV. `P` is
+/// the plaintext payload chain. `flags` is the second byte of the SK header as sent.
 ///
 /// # Errors
-/// [`WriteError::TooLong`] when the chain does not fit one SK payload.
+/// [`WriteError::TooLong`] if the chain does not fit in one SK payload.
 pub fn authenticated_octets(
     header: &Header,
     flags: u8,

@@ -1,11 +1,12 @@
-//! Patterns of identities, for lists of who may be what.
+//! IKE identity patterns for allow lists.
 
 use crate::wire::{IdType, Identification};
 
-/// Who is meant: one identity exactly, or every name under a domain.
+/// A pattern that matches one exact identity or every name under a domain.
 ///
-/// Only ID_FQDN has a wildcard: a leading `*.` stands for one or more whole labels of a domain
-/// name. Names compare without regard to ASCII case; everything else compares octet by octet.
+/// Only ID_FQDN supports a wildcard: a leading `*.` matches one or more whole labels. Domain names
+/// and email addresses are compared ignoring ASCII case. Other identities are compared byte by
+/// byte.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityPattern {
     id_type: IdType,
@@ -13,7 +14,7 @@ pub struct IdentityPattern {
 }
 
 impl IdentityPattern {
-    /// A pattern for identities of type `id_type`.
+    /// Creates a pattern for identities of type `id_type`.
     pub fn new(id_type: IdType, pattern: impl Into<Vec<u8>>) -> Self {
         Self {
             id_type,
@@ -21,7 +22,7 @@ impl IdentityPattern {
         }
     }
 
-    /// Whether `identity` is meant.
+    /// Returns whether `identity` matches the pattern.
     pub fn matches(&self, identity: &Identification) -> bool {
         if identity.id_type != self.id_type {
             return false;

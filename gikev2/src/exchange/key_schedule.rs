@@ -1,5 +1,8 @@
-//! The keys of one IKE SA through its life: derived in IKE_SA_INIT, mixed again by each additional key exchange (RFC 9370
-//! §2.2.2), with every IKE_INTERMEDIATE message folded into what AUTH will cover (RFC 9242 §3.3).
+//! The IKE SA key schedule.
+//!
+//! Keys are derived in IKE_SA_INIT and updated after each additional key exchange
+//! (RFC 9370 §2.2.2). Every IKE_INTERMEDIATE message is added to IntAuth, which AUTH covers
+//! (RFC 9242 §3.3).
 
 use std::time::Instant;
 
@@ -17,7 +20,7 @@ use super::proposal::Suite;
 use super::protect::{self, Opened};
 use super::reassembly::Reassembly;
 
-/// What both ends said in the clear; it stays the same for the life of the IKE SA.
+/// The SPIs and nonces exchanged in IKE_SA_INIT. They are fixed for the lifetime of the IKE SA.
 pub(crate) struct Opening {
     pub(crate) initiator_spi: IkeSpi,
     pub(crate) responder_spi: IkeSpi,
@@ -46,12 +49,12 @@ pub(crate) struct KeySchedule {
     prf: Prf,
     keys: IkeSaKeys,
     next_iv: u64,
-    /// What each end sent in IKE_INTERMEDIATE, by [`Role`].
+    /// The running IntAuth value of each side's IKE_INTERMEDIATE messages, indexed by [`Role`].
     folds: [Option<Secret>; 2],
 }
 
 impl KeySchedule {
-    /// The first keys, from the shared secret of IKE_SA_INIT.
+    /// Derives the initial keys from the IKE_SA_INIT shared secret.
     pub(crate) fn new(
         role: Role,
         suite: Suite,
@@ -73,7 +76,7 @@ impl KeySchedule {
         })
     }
 
-    /// Replaces every key by the result of an additional key exchange.
+    /// Rederives all keys with the shared secret of an additional key exchange.
     pub(crate) fn mix(&mut self, shared: &Secret) -> Result<(), DerivationError> {
         self.keys = self.keys.mixed(&self.opening.seed(), shared)?;
         Ok(())
@@ -91,7 +94,7 @@ impl KeySchedule {
         self.prf
     }
 
-    /// Seals one of our messages.
+    /// Encrypts an outgoing message, fragmenting it if necessary.
     pub(crate) fn seal(
         &mut self,
         header: &Header,
@@ -102,9 +105,11 @@ impl KeySchedule {
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
-    /// Seals one of our messages, which `datagrams` are, once more for a way that loses larger packets. Nothing when it would
-    /// have no more fragments, or too many: a receiver tells two cuts of a message apart by their number, and takes the larger
-    /// one (RFC 7383 §2.6).
+    /// Re-encrypts an outgoing message in smaller fragments, for a path that drops large packets.
+    ///
+    /// Returns an empty list if the result would exceed the fragment limit or have no more
+    /// fragments than `datagrams`. A receiver only accepts a refragmented message if Total
+    /// Fragments has increased (RFC 7383 §2.6).
     pub(crate) fn seal_small(
         &mut self,
         header: &Header,
@@ -118,7 +123,7 @@ impl KeySchedule {
             .unwrap_or_default()
     }
 
-    /// Our key, and IVs that were never used with it.
+    /// Returns the outbound key and a generator of unused IVs for it.
     fn sealing(&mut self) -> (&AeadKey, impl FnMut(u16) -> [u8; IV_LENGTH]) {
         let key = match self.role {
             Role::Initiator => &self.keys.initiator_encryption,
@@ -133,7 +138,7 @@ impl KeySchedule {
         (key, iv)
     }
 
-    /// Opens one of the peer's messages.
+    /// Verifies and decrypts a message from the peer.
     pub(crate) fn open(
         &self,
         now: Instant,
@@ -143,7 +148,7 @@ impl KeySchedule {
         protect::open(now, message, self.peer_key(), reassembly)
     }
 
-    /// Whether the ICV of one datagram of the peer verifies.
+    /// Returns whether a datagram from the peer has a valid ICV.
     pub(crate) fn verifies(&self, message: &Message<'_>) -> bool {
         protect::verifies(message, self.peer_key())
     }
@@ -155,13 +160,14 @@ impl KeySchedule {
         }
     }
 
-    /// SK_d, SK_ei and SK_er in force now, the latter with their salts, for a dissector. Absent from release builds.
+    /// Exports the current SK_d, SK_ei and SK_er for a packet dissector. The encryption keys
+    /// include their salts. Only available in debug builds.
     #[cfg(debug_assertions)]
     pub(crate) fn dissection(&self) -> [Secret; 3] {
         self.keys.dissection()
     }
 
-    /// SK_pi or SK_pr, for AUTH.
+    /// Returns SK_pi or SK_pr, the key used to compute the sender's AUTH payload.
     pub(crate) fn proof_key(&self, prover: Role) -> &[u8] {
         match prover {
             Role::Initiator => self.keys.initiator_proof.as_bytes(),
@@ -169,8 +175,8 @@ impl KeySchedule {
         }
     }
 
-    /// Folds an IKE_INTERMEDIATE message of `sender` into what AUTH covers, under the keys in force before the
-    /// exchange: call it before [`Self::mix`].
+    /// Adds an IKE_INTERMEDIATE message from `sender` to IntAuth. Call this before
+    /// [`Self::update_keys`], because IntAuth uses the keys from before the exchange.
     pub(crate) fn fold(
         &mut self,
         sender: Role,
@@ -186,8 +192,8 @@ impl KeySchedule {
         Ok(())
     }
 
-    /// IntAuth (RFC 9242 §3.3): empty without IKE_INTERMEDIATE. `message_id` is that of the first GSA_AUTH or
-    /// IKE_AUTH request.
+    /// Returns IntAuth (RFC 9242 §3.3), which is empty if there was no IKE_INTERMEDIATE exchange.
+    /// `message_id` is the ID of the first GSA_AUTH or IKE_AUTH request.
     pub(crate) fn intermediate_authentication(&self, message_id: u32) -> Vec<u8> {
         let [Some(initiator), Some(responder)] = &self.folds else {
             return Vec::new();
@@ -196,12 +202,12 @@ impl KeySchedule {
         [initiator.as_bytes(), responder.as_bytes(), &message_id].concat()
     }
 
-    /// GSK_w, the default key wrap key (RFC 9838 §3.1.1).
+    /// Derives GSK_w, the default key wrap key (RFC 9838 §3.1.1).
     pub(crate) fn key_wrap_key(&self) -> Result<Secret, DerivationError> {
         self.keys.key_wrap_key()
     }
 
-    /// The key of this registration's rekey acknowledgements.
+    /// Derives the key that authenticates this registration's rekey acknowledgements.
     pub(crate) fn acknowledgement_key(&self) -> Result<Secret, DerivationError> {
         self.keys
             .from_derivation_key(ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH)

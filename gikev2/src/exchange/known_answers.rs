@@ -1,5 +1,5 @@
-//! The exchange half of the reference's known answers: AUTH with a pre-shared key and a whole protected message,
-//! computed by other software from fixed inputs.
+//! Known-answer tests for pre-shared key AUTH and an encrypted message. The expected values were
+//! computed by independent software from fixed inputs.
 
 use test_support::constant_entropy;
 
@@ -137,8 +137,8 @@ fn the_default_key_wrap_key_is_the_reference_value() {
     )));
 }
 
-/// IntAuth over two exchanges, computed with Python's hmac module from the header octets and the reference's SK_pi
-/// and SK_pr.
+/// Checks IntAuth over two exchanges. The expected values were computed with Python's hmac module
+/// from the header bytes and the test vector's SK_pi and SK_pr.
 #[test]
 fn intermediate_exchanges_are_folded_as_in_the_independent_computation() {
     const FIRST: &str = "39cee7dcf3de45314c790b142f03f873425e3f4b5de32c74678eb2a02fcd2666\

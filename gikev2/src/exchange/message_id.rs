@@ -1,33 +1,32 @@
 //! Message ID windows of size one (RFC 7296 §2.1–§2.3).
 //!
-//! Decides whether a request is new, a repetition of the last one, or to be ignored. Never decides what the
-//! answer is. None of this applies to GSA_REKEY (RFC 9838 §2.4.1), which has its own rule in
-//! [`crate::rekey::receiver`].
+//! Classifies a request as new, retransmitted or out of window. The caller decides how to respond.
+//! GSA_REKEY (RFC 9838 §2.4.1) has its own rule in [`crate::rekey::receiver`].
 
-/// What a Message ID means to the side that receives requests.
+/// The position of a request's Message ID relative to the receive window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Position {
     /// The next request in order.
     Next,
-    /// The same number as the last request that was answered or is being answered.
+    /// A retransmission of the last request, whose response has been sent or is pending.
     Repeated,
-    /// Anything else: too old, or skipping ahead.
+    /// The Message ID is too old or too far ahead.
     Outside,
 }
 
-/// The numbers of the requests that a peer sends us.
+/// The Message ID window for requests from the peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReceiveWindow {
     next: u32,
 }
 
 impl ReceiveWindow {
-    /// A window whose next expected request has the number `next`.
+    /// Creates a window that expects the Message ID `next`.
     pub(crate) fn starting_at(next: u32) -> Self {
         Self { next }
     }
 
-    /// Places `message_id` in the window.
+    /// Returns the position of `message_id` relative to the window.
     pub(crate) fn position(&self, message_id: u32) -> Position {
         if message_id == self.next {
             Position::Next
@@ -38,26 +37,26 @@ impl ReceiveWindow {
         }
     }
 
-    /// Moves past the request that was just accepted. The end of the number space is sticky: nothing is accepted
-    /// after it, because Message IDs never wrap.
+    /// Advances past the request that was just accepted. Saturates at `u32::MAX`, because Message
+    /// IDs never wrap.
     pub(crate) fn advance(&mut self) {
         self.next = self.next.saturating_add(1);
     }
 }
 
-/// The numbers of the requests that we send.
+/// The Message ID counter for outgoing requests.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SendCounter {
     next: u32,
 }
 
 impl SendCounter {
-    /// The next number, without taking it.
+    /// Returns the next Message ID without allocating it.
     pub(crate) fn next(&self) -> u32 {
         self.next
     }
 
-    /// Takes the next number; `None` when the space is used up.
+    /// Allocates the next Message ID, or returns `None` if the IDs are exhausted.
     pub(crate) fn take(&mut self) -> Option<u32> {
         let taken = self.next;
         self.next = self.next.checked_add(1)?;

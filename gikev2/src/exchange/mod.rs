@@ -1,7 +1,7 @@
-//! What both ends of an IKE SA share: Message IDs, retransmission, fragments, cookies, NAT detection, the choice of
-//! algorithms, the key schedule, and proofs of identity.
+//! Logic shared by both sides of an IKE SA: Message IDs, retransmission, fragmentation, cookies,
+//! NAT detection, algorithm negotiation, the key schedule and authentication.
 //!
-//! Nothing here knows whether it serves a member or a key server.
+//! Nothing in this module is specific to members or key servers.
 
 pub mod authentication;
 pub(crate) mod cookie;
@@ -26,7 +26,7 @@ use std::time::Instant;
 
 use crate::Entropy;
 
-/// Which end of an IKE SA.
+/// The role of an endpoint in an IKE SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The member.
@@ -35,9 +35,9 @@ pub enum Role {
     Responder,
 }
 
-/// What the caller lends for one call.
+/// The current time and entropy source, supplied by the caller for each call.
 pub struct Turn<'a> {
-    /// The time.
+    /// The current time.
     pub now: Instant,
     /// The random source.
     pub entropy: &'a mut dyn Entropy,

@@ -1,14 +1,14 @@
-//! NAT detection (RFC 7296 §2.23): does the peer see the addresses we see?
+//! NAT detection (RFC 7296 §2.23).
 //!
-//! SHA-1 is what the RFC prescribes here; nothing rests on its strength, because whoever can change the addresses can
-//! also change the hashes.
+//! The RFC mandates SHA-1. Security does not depend on its strength, because an attacker who can
+//! change the addresses can also change the hashes.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::crypto::digest::sha1;
 use crate::wire::{Header, IkeSpi, Notify, NotifyType, Payload};
 
-/// The data of a NAT_DETECTION notification.
+/// Computes the hash for a NAT_DETECTION notification.
 fn digest(initiator: IkeSpi, responder: IkeSpi, address: SocketAddr) -> [u8; 20] {
     let port = address.port().to_be_bytes();
     match address.ip().to_canonical() {
@@ -17,7 +17,8 @@ fn digest(initiator: IkeSpi, responder: IkeSpi, address: SocketAddr) -> [u8; 20]
     }
 }
 
-/// The two notifications to send in IKE_SA_INIT from `local` to `remote`.
+/// Builds the two NAT_DETECTION notifications for an IKE_SA_INIT message sent from `local` to
+/// `remote`.
 pub(crate) fn notifications(
     initiator: IkeSpi,
     responder: IkeSpi,
@@ -34,24 +35,24 @@ pub(crate) fn notifications(
     ]
 }
 
-/// What NAT detection found.
+/// The result of NAT detection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Found {
     /// The peer is behind a NAT.
     pub peer: bool,
-    /// We are behind a NAT.
+    /// The local endpoint is behind a NAT.
     pub ourselves: bool,
 }
 
 impl Found {
-    /// Whether there is a NAT anywhere on the way.
+    /// Returns whether either endpoint is behind a NAT.
     pub fn any(self) -> bool {
         self.peer || self.ourselves
     }
 }
 
-/// Compares the notifications of a received IKE_SA_INIT message with the addresses it arrived with. A peer that sent
-/// none does no NAT detection, and nothing is found.
+/// Compares the NAT_DETECTION notifications of an IKE_SA_INIT message with the datagram's
+/// addresses. Reports no NAT if the peer sent no such notifications.
 pub(crate) fn detect(
     header: &Header,
     local: SocketAddr,

@@ -1,4 +1,5 @@
-//! The payloads of a message by kind. Order is free on receipt; what may appear once must not appear twice.
+//! Groups a message's payloads by type. Payloads may arrive in any order, but duplicates of
+//! single-instance payloads are rejected.
 
 use crate::wire::private::PrivateUse;
 use crate::wire::{
@@ -7,10 +8,10 @@ use crate::wire::{
     SecurityAssociation, VendorId,
 };
 
-/// Most certificates of a chain; more are refused before any is looked at.
+/// Maximum number of CERT payloads in a message, enforced before any certificate is parsed.
 const MOST_CERTIFICATES: usize = 8;
 
-/// A message's payloads.
+/// A message's payloads, grouped by type.
 #[derive(Default)]
 pub(crate) struct Payloads {
     pub(crate) security_association: Option<SecurityAssociation>,
@@ -18,7 +19,7 @@ pub(crate) struct Payloads {
     pub(crate) nonce: Option<Nonce>,
     pub(crate) initiator: Option<Identification>,
     pub(crate) responder: Option<Identification>,
-    /// The reserved octets of the sender's own identification.
+    /// The reserved bytes of the sender's ID payload.
     pub(crate) reserved: [u8; 3],
     pub(crate) group: Option<Identification>,
     pub(crate) authentication: Option<Authentication>,
@@ -28,24 +29,25 @@ pub(crate) struct Payloads {
     pub(crate) notifies: Vec<Notify>,
     pub(crate) deletes: Vec<Delete>,
     pub(crate) vendor_ids: Vec<VendorId>,
-    /// Whether TSi or TSr is present: the peer wants a Child SA.
+    /// Whether TSi or TSr is present, which means that the peer requests a Child SA.
     pub(crate) traffic_selectors: bool,
-    /// The type of the first payload was N(COOKIE).
+    /// The cookie, if the first payload is N(COOKIE).
     pub(crate) cookie: Option<Vec<u8>>,
 }
 
 impl Payloads {
-    /// Parses and sorts what a peer with these private-use numbers sent.
+    /// Parses `chain` and groups its payloads by type. `private` selects how private-use numbers
+    /// are interpreted.
     pub(crate) fn read(chain: &Chain, private: PrivateUse) -> Result<Self, ParseError> {
         chain.parse_from(private).and_then(Self::sort)
     }
 
-    /// Sorts `payloads`.
+    /// Groups `payloads` by type.
     ///
     /// # Errors
     ///
-    /// [`ParseError::Duplicate`] for a second payload of a kind that may appear once, [`ParseError::TooMany`] for
-    /// too many certificates.
+    /// [`ParseError::Duplicate`] if a single-instance payload appears twice,
+    /// [`ParseError::TooMany`] if there are too many certificates.
     pub(crate) fn sort(payloads: Vec<Payload>) -> Result<Self, ParseError> {
         let mut sorted = Self::default();
         for (index, payload) in payloads.into_iter().enumerate() {
@@ -94,32 +96,32 @@ impl Payloads {
         Ok(sorted)
     }
 
-    /// The first notification of a type.
+    /// Returns the first notification of the given type.
     pub(crate) fn notify(&self, notify_type: NotifyType) -> Option<&Notify> {
         self.notifies
             .iter()
             .find(|notify| notify.notify_type == notify_type)
     }
 
-    /// Whether there is a notification of a type.
+    /// Returns whether a notification of the given type is present.
     pub(crate) fn has_notify(&self, notify_type: NotifyType) -> bool {
         self.notify(notify_type).is_some()
     }
 
-    /// The first error notification.
+    /// Returns the first error notification.
     pub(crate) fn error(&self) -> Option<&Notify> {
         self.notifies
             .iter()
             .find(|notify| notify.notify_type.is_error())
     }
 
-    /// Hashes of signatures that the peer can verify (RFC 7427 §4).
+    /// Returns the signature hash algorithms that the peer supports (RFC 7427 §4).
     pub(crate) fn hashes(&self) -> Vec<HashAlgorithmId> {
         let notify = self.notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
         notify.and_then(Notify::hash_algorithms).unwrap_or_default()
     }
 
-    /// Whether the peer announced our private extensions.
+    /// Returns whether the peer sent the getvpn Vendor ID, which announces the private extensions.
     pub(crate) fn is_ours(&self) -> bool {
         self.vendor_ids.iter().any(VendorId::is_ours)
     }

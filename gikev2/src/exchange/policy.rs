@@ -1,5 +1,5 @@
-//! Rules a GSA payload must keep whatever it is for (RFC 9838 §4.4): a member checks all of them before it uses any
-//! of it, because a key server may be hostile too.
+//! GSA payload validation (RFC 9838 §4.4). A member validates the whole payload before using any
+//! part of it, because the key server may be malicious.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,14 @@ use crate::wire::{
     RekeySaPolicy, SequenceNumbersId, Spi, Transform, TransformType,
 };
 
-/// Why policy and keys do not fit; names the rule.
+/// A description of a mismatch between policy and keys.
 pub(crate) type Mismatch = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 
-/// The exchange that carries a GSA payload decides which attributes it may have (RFC 9838 §5).
+/// The exchange that carries a GSA payload, which determines the attributes allowed in it
+/// (RFC 9838 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Carrier {
     /// GSA_AUTH and GSA_REGISTRATION.
@@ -26,7 +27,7 @@ pub(crate) enum Carrier {
     InbandRekey,
 }
 
-/// Checks the policies of a GSA payload and the notifications that came with it.
+/// Validates the policies of a GSA payload and the accompanying notifications.
 pub(crate) fn check(
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
@@ -35,7 +36,8 @@ pub(crate) fn check(
     if gsa.policies.is_empty() {
         return Err("a GSA without any SA");
     }
-    // Without this notification all data SAs are in tunnel mode, the only mode of a gateway (RFC 9838 §2.3.4).
+    // Without USE_TRANSPORT_MODE, all data SAs use tunnel mode, the only mode that a gateway
+    // supports (RFC 9838 §2.3.4).
     if notifies
         .iter()
         .any(|notify| notify.notify_type == NotifyType::USE_TRANSPORT_MODE)
@@ -97,7 +99,7 @@ fn check_data(
         return Err("a data SA's SPI is reserved");
     }
     let by_multicast = match carrier {
-        // Without a Rekey SA, new keys come over the IKE SA.
+        // Without a Rekey SA, the group is rekeyed in-band over the IKE SA.
         Carrier::Registration => with_rekey_sa,
         Carrier::Rekey => true,
         Carrier::InbandRekey => false,
@@ -118,8 +120,8 @@ fn check_data(
     protects(KEY_WRAP, data_cipher(policy)?)
 }
 
-/// GSA_KEY_LIFETIME is in every policy that is rekeyed by multicast; with inband rekey an SA may live until it is deleted
-/// (RFC 9838 §5).
+/// Returns whether GSA_KEY_LIFETIME is valid. Multicast rekey requires the attribute. With in-band
+/// rekey it may be absent, and the SA then lasts until it is deleted (RFC 9838 §5).
 fn has_lifetime(seconds: Option<u32>, by_multicast: bool) -> bool {
     match seconds {
         Some(seconds) => seconds > 0,
@@ -127,8 +129,8 @@ fn has_lifetime(seconds: Option<u32>, by_multicast: bool) -> bool {
     }
 }
 
-/// Whether keys of `cipher` may travel under this key wrap algorithm: whoever breaks the shorter key has both
-/// (RFC 9838 §3.1).
+/// Checks that the key wrap key is at least as long as the key of `cipher`. Breaking a shorter wrap
+/// key would reveal both keys (RFC 9838 §3.1).
 fn protects(key_wrap: KeyWrapId, cipher: AeadAlgorithm) -> Result<(), Mismatch> {
     match key_wrap.key_length() {
         Some(length) if length >= cipher.key_length() => Ok(()),
@@ -136,7 +138,8 @@ fn protects(key_wrap: KeyWrapId, cipher: AeadAlgorithm) -> Result<(), Mismatch> 
     }
 }
 
-/// Each transform type at most once, and none but these; INTEG may be there as NONE.
+/// Checks that only `allowed` transform types appear, each at most once. INTEG NONE is always
+/// allowed.
 fn only(transforms: &[Transform], allowed: &[TransformType]) -> Result<(), Mismatch> {
     let mut seen = BTreeSet::new();
     for transform in transforms {
@@ -151,8 +154,8 @@ fn only(transforms: &[Transform], allowed: &[TransformType]) -> Result<(), Misma
     Ok(())
 }
 
-/// The cipher of a Rekey SA. Its key wrap algorithm must be the IKE SA's, KW_5649_256, because tree keys delivered
-/// over one are used over the other.
+/// Returns the cipher of a Rekey SA. The key wrap algorithm must be KW_5649_256, as in the IKE SA,
+/// because LKH keys delivered over the IKE SA are used with the Rekey SA.
 pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, Mismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)
@@ -167,7 +170,8 @@ pub(crate) fn rekey_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, Mism
     Ok(cipher)
 }
 
-/// The cipher of a data SA we could use (RFC 9838 §4.4.2.1): ESP, AEAD, and never 64-bit sequence numbers.
+/// Returns the cipher of a data SA. Fails unless the SA uses ESP with an AEAD cipher and 32-bit
+/// sequence numbers (RFC 9838 §4.4.2.1).
 pub(crate) fn data_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, Mismatch> {
     if policy.protocol != ProtocolId::ESP {
         return Err("a data SA is not ESP");
@@ -203,7 +207,7 @@ mod tests {
         assert_eq!(protects(KeyWrapId::KW_5649_128, AesGcm256), SHORTER);
         assert_eq!(protects(KeyWrapId::KW_5649_192, AesGcm256), SHORTER);
         assert_eq!(protects(KeyWrapId::KW_5649_192, ChaCha20Poly1305), SHORTER);
-        // What is not known protects nothing.
+        // An unknown key wrap algorithm is rejected.
         assert_eq!(protects(KeyWrapId(9), AesGcm128), SHORTER);
     }
 }

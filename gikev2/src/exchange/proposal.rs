@@ -1,6 +1,8 @@
-//! Which algorithms protect an IKE SA: offers, and the choice among them (RFC 7296 §2.7, §3.3.6, RFC 9370 §2.2.1).
+//! IKE SA algorithm negotiation: building and selecting proposals (RFC 7296 §2.7, §3.3.6,
+//! RFC 9370 §2.2.1).
 //!
-//! Nothing weaker than AES-128, SHA-256 and a 128-bit key exchange exists here, so no peer can negotiate it.
+//! Nothing weaker than AES-128, SHA-256 and a key exchange with 128-bit security is implemented, so
+//! no peer can negotiate a weaker suite.
 
 mod suites;
 #[cfg(test)]
@@ -14,14 +16,15 @@ use crate::wire::{
 
 pub use suites::{IkeProposal, KeyExchangeChoice, UnknownProposal};
 
-/// Encryption algorithms of an IKE SA with their Key Length, the preferred one first. Registrations use the first.
+/// IKE SA encryption algorithms and their Key Length attributes, in order of preference.
+/// Registrations use the first entry.
 const ENCRYPTION: [(EncryptionId, Option<u16>); 3] = [
     (EncryptionId::AES_GCM_16, Some(256)),
     (EncryptionId::CHACHA20_POLY1305, None),
     (EncryptionId::AES_GCM_16, Some(128)),
 ];
 
-/// Pseudorandom functions, the preferred one first.
+/// Pseudorandom functions in order of preference.
 const PRF: [PrfId; 3] = [
     PrfId::HMAC_SHA2_256,
     PrfId::HMAC_SHA2_384,
@@ -32,19 +35,19 @@ const PRF: [PrfId; 3] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Suite {
     pub(crate) encryption: EncryptionId,
-    /// Its Key Length attribute.
+    /// The cipher's Key Length attribute.
     pub(crate) key_bits: Option<u16>,
     pub(crate) prf: PrfId,
     /// Key exchange method of IKE_SA_INIT.
     pub(crate) method: KeyExchangeMethod,
     /// Additional key exchange method of IKE_INTERMEDIATE.
     pub(crate) additional: Option<KeyExchangeMethod>,
-    /// Whether KW_5649_256 was agreed. Without it no group key can be sent.
+    /// Whether KW_5649_256 was negotiated, which is required for sending group keys.
     pub(crate) key_wrap: bool,
 }
 
 impl Suite {
-    /// The proposal these algorithms are; `None` for those that no registration uses.
+    /// Returns the equivalent `IkeProposal`, or `None` if registrations cannot use this suite.
     pub(crate) fn proposal(&self) -> Option<IkeProposal> {
         let key_exchange = KeyExchangeChoice::PREFERENCE
             .into_iter()
@@ -55,9 +58,10 @@ impl Suite {
     }
 }
 
-/// What an initiator sends: each of `proposals` as one proposal with a key wrap algorithm. For `childless`
-/// authentication with stock peers their key exchanges follow again without it, because those peers refuse a proposal
-/// with a transform type they do not know.
+/// Builds the initiator's proposals, one per entry of `proposals`, each with a key wrap transform.
+///
+/// If `childless` is set, also offers the same key exchanges without key wrap, because standard
+/// IKEv2 peers reject proposals with an unknown transform type.
 pub(crate) fn offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
     let mut offered: Vec<Vec<Transform>> = proposals.iter().map(of_registration).collect();
     if childless {
@@ -80,7 +84,7 @@ pub(crate) fn offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal>
         .collect()
 }
 
-/// The transforms of one proposal, exactly one of each type.
+/// Returns the transforms of a registration proposal, exactly one of each type.
 fn of_registration(proposal: &IkeProposal) -> Vec<Transform> {
     let [(encryption, key_bits), ..] = ENCRYPTION;
     let additional = proposal.key_exchange.additional_method();
@@ -94,7 +98,8 @@ fn of_registration(proposal: &IkeProposal) -> Vec<Transform> {
     transforms
 }
 
-/// All our algorithms with these key exchanges, in one proposal that stock peers understand.
+/// Returns the transforms of a proposal for standard IKEv2 peers: all supported ciphers and PRFs,
+/// and the given key exchanges.
 fn stock(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
     let ciphers = ENCRYPTION.map(|(id, key_bits)| Transform::encryption(id, key_bits));
     let mut transforms: Vec<Transform> =
@@ -111,21 +116,23 @@ fn stock(choices: &[KeyExchangeChoice]) -> Vec<Transform> {
     transforms
 }
 
-/// What the responder accepts of a peer.
+/// The responder's criteria for selecting a proposal.
 #[derive(Clone, Copy)]
 pub(crate) struct Acceptance<'a> {
-    /// For registrations, the preferred one first.
+    /// The proposals accepted for registrations, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
-    /// Whether a peer may come without a key wrap algorithm. It can be in no group, so any of our algorithms will do.
+    /// Whether to accept proposals without a key wrap algorithm. Such a peer cannot join a group,
+    /// so any supported algorithm is allowed.
     pub(crate) childless: bool,
-    /// Whether the peer can do IKE_INTERMEDIATE, which an additional key exchange needs.
+    /// Whether the peer supports IKE_INTERMEDIATE, which an additional key exchange requires.
     pub(crate) intermediate: bool,
 }
 
-/// The responder's choice: the suite and the proposal to answer with. `None` is NO_PROPOSAL_CHOSEN.
+/// Selects a suite and returns it with the proposal for the response. `None` means
+/// NO_PROPOSAL_CHOSEN.
 ///
-/// The initiator's order decides: it is that of its group, and we may serve several. Proposals with a key wrap
-/// algorithm come first.
+/// Proposals with a key wrap algorithm take precedence. The initiator's order is followed because
+/// it reflects its group's preference, and a key server may serve several groups.
 pub(crate) fn choose(
     offered: &[Proposal],
     acceptance: Acceptance<'_>,
@@ -152,8 +159,8 @@ pub(crate) fn choose(
     })
 }
 
-/// The answer to one proposal, if it allows `choice` with one of `ciphers` and of `prfs`: exactly one transform of each
-/// type it uses.
+/// Selects exactly one transform of each type in `proposal`. Returns `None` unless the proposal
+/// allows `choice`, one of `ciphers` and one of `prfs`.
 fn choose_from(
     proposal: &Proposal,
     choice: KeyExchangeChoice,
@@ -192,8 +199,8 @@ fn choose_from(
         .collect();
     rest.sort();
     rest.dedup();
-    // The initiator may offer it in any of the seven places, and leave gaps (RFC 9370 §2.2.1). A place that cannot be left
-    // empty comes first.
+    // The additional key exchange may be offered in any of the seven ADDKE transform types, with
+    // gaps (RFC 9370 §2.2.1). Prefer a type that does not also offer NONE.
     let additional = match choice.additional_method() {
         None => None,
         Some(method) => {
@@ -213,7 +220,8 @@ fn choose_from(
             TransformType::KEY_WRAP if key_wrap => {
                 chosen.push(pick(transform_type, KeyWrapId::KW_5649_256.0)?.clone());
             }
-            // Only "none" will do: integrity comes with the cipher, and there is one additional key exchange.
+            // Select NONE for INTEG because the cipher is AEAD, and for the remaining ADDKE types
+            // because only one additional key exchange is supported.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange().is_some() => {
                 let here = additional.filter(|(place, _)| *place == other);
@@ -235,7 +243,8 @@ fn choose_from(
     complete.then_some((suite, answer))
 }
 
-/// The suite in a responder's answer, if it is a legal choice from what we offered.
+/// Returns the suite that the responder selected, or `None` if it is not a valid selection from
+/// `offered`.
 pub(crate) fn chosen(offered: &[Proposal], answer: &[Proposal]) -> Option<Suite> {
     let [answer] = answer else { return None };
     let offer = offered.iter().find(|offer| offer.number == answer.number)?;

@@ -1,4 +1,5 @@
-//! Protected messages as datagrams: one SK payload, or SKF fragments when it would be too long (RFC 7383).
+//! Encrypts and decrypts IKE messages, using one SK payload or, for large messages, SKF fragments
+//! (RFC 7383).
 
 use std::time::Instant;
 
@@ -13,21 +14,24 @@ use crate::wire::{Header, Message, Protected, WriteError};
 
 use super::reassembly::{MAXIMUM_FRAGMENTS, Part, Reassembly};
 
-/// Octets of an IKE message that fit an IP packet of 1200 octets, after IPv6 header, UDP header and non-ESP marker. Every link
-/// carries IPv6 packets of 1280; this leaves room for a tunnel on the way. Rekeys are sent in this size alone.
+/// The largest IKE message that fits in a 1200-byte IP packet with IPv6 header, UDP header and
+/// non-ESP marker. This leaves space for tunnel overhead within the IPv6 minimum MTU of 1280.
+/// Rekeys always use this fragment size.
 pub const DEFAULT_FRAGMENT_SIZE: usize = 1200 - 40 - 8 - 4;
 
-/// Smallest fragment size in use: what fits an IPv4 packet of 576 octets (RFC 7383 §2.5.1).
+/// Minimum fragment size: the largest IKE message that fits in a 576-byte IPv4 packet
+/// (RFC 7383 §2.5.1).
 pub const SMALLEST_FRAGMENT_SIZE: usize = 576 - 20 - 8 - 4;
 
-/// Seals `chain` into the datagrams of one message.
+/// Encrypts `chain` and returns the datagrams of the message.
 ///
-/// `iv` gives the IV of a fragment, or of the whole message when called with zero; it must never give the same IV
-/// twice under one key. With `fragment_size` a longer message is cut into fragments of at most that many octets.
+/// `iv` returns the IV for a fragment number, or for an unfragmented message when called with zero.
+/// It must never return the same IV twice under one key. If `fragment_size` is set, a longer
+/// message is split into fragments of at most that many bytes.
 ///
 /// # Errors
 ///
-/// [`WriteError`] when the message does not fit one SK payload, or would need too many fragments.
+/// [`WriteError`] if the message does not fit in one SK payload or needs too many fragments.
 pub(crate) fn seal(
     header: &Header,
     key: &AeadKey,
@@ -49,12 +53,13 @@ pub(crate) fn seal(
     cut(header, key, iv, chain, room)
 }
 
-/// Seals `chain` into the smallest fragments in use, two at least, for a way that loses larger packets. That the first one is
-/// so small asks for an answer of the same size ([`size_asked_for`]).
+/// Encrypts `chain` as two or more minimum-size fragments, for a path that drops large packets. The
+/// small first fragment signals the peer to use the same size in its response
+/// ([`requested_fragment_size`]).
 ///
 /// # Errors
 ///
-/// [`WriteError`] when the message would need too many fragments.
+/// [`WriteError`] if the message needs too many fragments.
 pub(crate) fn seal_small(
     header: &Header,
     key: &AeadKey,
@@ -66,7 +71,7 @@ pub(crate) fn seal_small(
     cut(header, key, iv, chain, room.min(half))
 }
 
-/// Seals `chain` into fragments that hold `room` octets of it each.
+/// Splits `chain` into chunks of `chunk_len` bytes and encrypts each as a fragment.
 fn cut(
     header: &Header,
     key: &AeadKey,
@@ -86,17 +91,19 @@ fn cut(
         .collect()
 }
 
-/// What came out of a protected message.
+/// The result of decrypting a message or fragment.
 pub(crate) enum Opened {
-    /// The inner chain, and the critical and reserved bits in front of it as received.
+    /// The decrypted payload chain, and the flags byte (critical and reserved bits) of the SK or
+    /// SKF header.
     Complete(Chain, u8),
-    /// A fragment was stored; others are missing.
+    /// The fragment was stored, but more fragments are needed.
     Incomplete,
-    /// Not protected, an unwanted fragment, or the ICV does not verify. Nothing changed.
+    /// The message is unencrypted, is an unexpected fragment, or has an invalid ICV. No state
+    /// changed.
     Refused,
 }
 
-/// Verifies and decrypts what `message` protects, putting fragments together.
+/// Verifies and decrypts `message`, reassembling fragments.
 pub(crate) fn open(
     now: Instant,
     message: &Message<'_>,
@@ -128,8 +135,8 @@ pub(crate) fn open(
     }
 }
 
-/// The size of datagrams in which the sender of `message` wants its answer, when `datagram` is the first fragment of several:
-/// all but the last are as large as its way allows.
+/// Returns the fragment size to use for the response if `datagram` is the first of several
+/// fragments. Every fragment except the last is as large as the sender's path allows.
 pub(crate) fn size_asked_for(message: &Message<'_>, datagram: &[u8]) -> Option<usize> {
     match &message.protected {
         Some(Protected::Fragment(payload))
@@ -141,8 +148,8 @@ pub(crate) fn size_asked_for(message: &Message<'_>, datagram: &[u8]) -> Option<u
     }
 }
 
-/// Whether `message` could be a repetition that asks for the cached answer: the whole message, or its first fragment
-/// (RFC 7383 §2.6.1).
+/// Returns whether a retransmitted `message` should trigger resending the cached response. Only an
+/// unfragmented message or a first fragment does (RFC 7383 §2.6.1).
 pub(crate) fn asks_for_answer(message: &Message<'_>) -> bool {
     match &message.protected {
         Some(Protected::Whole(_)) => true,
@@ -151,7 +158,7 @@ pub(crate) fn asks_for_answer(message: &Message<'_>) -> bool {
     }
 }
 
-/// Whether the ICV of this one datagram verifies.
+/// Returns whether the message or fragment has a valid ICV.
 pub(crate) fn verifies(message: &Message<'_>, key: &AeadKey) -> bool {
     match &message.protected {
         Some(Protected::Whole(payload)) => payload.open(key).is_ok(),

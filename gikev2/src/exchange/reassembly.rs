@@ -1,7 +1,8 @@
-//! Collects the decrypted chunks of a fragmented message (RFC 7383 §2.6).
+//! Reassembly of fragmented IKE messages (RFC 7383 §2.6).
 //!
-//! Only chunks whose ICV was verified are ever handed in. Before authentication that keeps nobody out, since anybody can agree
-//! on keys with a key server, which allows less until then. The fragments of a message, their octets and their life are bounded.
+//! Only fragments with a valid ICV are stored. Any host can complete a key exchange and produce
+//! valid ICVs, so the key server applies stricter limits until the peer authenticates. Fragment
+//! count, total size and reassembly time are bounded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,24 +14,25 @@ use crate::wire::PayloadType;
 use crate::wire::fragment::{EncryptedFragment, FragmentNumber};
 use crate::wire::payload::Chain;
 
-/// Most fragments one message may have. At the smallest fragment size in use this is more than any message of ours.
+/// Maximum number of fragments per message. Enough for any getvpn message, even at the minimum
+/// fragment size.
 pub(crate) const MAXIMUM_FRAGMENTS: u16 = 128;
 
-/// Most octets of inner payloads one fragmented message may have.
+/// Maximum total size in bytes of a fragmented message's inner payloads.
 pub(crate) const MAXIMUM_OCTETS: usize = 128 * 1024;
 
-/// How long an incomplete set is kept after its first fragment.
+/// Time to keep an incomplete message after its first fragment arrives.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(20);
 
-/// A verified part of a message.
+/// A verified and decrypted fragment.
 pub(crate) struct Part {
     pub(crate) message_id: u32,
     pub(crate) position: FragmentNumber,
-    /// Type of the first inner payload; counts in fragment one only.
+    /// Type of the first inner payload. Only meaningful in fragment 1.
     pub(crate) first: PayloadType,
-    /// Critical bit and reserved bits of the SKF header; count in fragment one only.
+    /// Critical and reserved bits of the SKF header. Only meaningful in fragment 1.
     pub(crate) flags: u8,
-    /// The part of the inner chain.
+    /// This fragment's chunk of the inner payload chain.
     pub(crate) octets: Zeroizing<Vec<u8>>,
 }
 
@@ -61,15 +63,16 @@ struct FragmentSet {
     expires: Instant,
 }
 
-/// The one message that is being collected.
+/// A reassembly buffer for one message at a time.
 #[derive(Default)]
 pub(crate) struct Reassembly {
     set: Option<FragmentSet>,
 }
 
 impl Reassembly {
-    /// Whether a fragment with these numbers is worth decrypting: numbers in range, not a duplicate, and not from a
-    /// smaller cut of the message than the one already being collected.
+    /// Returns whether a fragment should be decrypted. Its numbers must be in range, it must not be
+    /// a duplicate, and its Total Fragments must not be lower than that of the fragments already
+    /// stored.
     pub(crate) fn wants(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total
@@ -86,10 +89,11 @@ impl Reassembly {
         }
     }
 
-    /// Stores a verified part; answers the inner chain and the flags octet of fragment one when it was the last part
-    /// missing.
+    /// Stores a verified fragment. If the message is now complete, returns its payload chain and
+    /// the flags byte of fragment 1.
     ///
-    /// A larger Total Fragments restarts the collection, because the sender has cut the message again.
+    /// A larger Total Fragments restarts reassembly, because the sender has refragmented the
+    /// message.
     pub(crate) fn store(&mut self, now: Instant, part: Part) -> Option<(Chain, u8)> {
         if !self.wants(part.message_id, part.position) {
             return None;
@@ -100,8 +104,8 @@ impl Reassembly {
         Some(whole)
     }
 
-    /// Stores a verified part with numbers in range, in place of the one that was there. Parts of another message, or of
-    /// another cut, are forgotten.
+    /// Stores a verified fragment with valid numbers, replacing any fragment with the same number.
+    /// Discards stored fragments with a different Message ID or Total Fragments.
     pub(crate) fn keep(&mut self, now: Instant, part: Part) {
         let (message_id, position) = (part.message_id, part.position);
         let fits = |set: &FragmentSet| set.message_id == message_id && set.total == position.total;
@@ -128,7 +132,7 @@ impl Reassembly {
         }
     }
 
-    /// The inner chain and the flags octet of fragment one, when no part is missing.
+    /// Returns the payload chain and the flags byte of fragment 1 if all fragments have arrived.
     pub(crate) fn whole(&self) -> Option<(Chain, u8)> {
         let set = self.set.as_ref()?;
         if set.chunks.len() < usize::from(set.total) {
@@ -142,19 +146,19 @@ impl Reassembly {
         Some((Chain { first, octets }, set.flags))
     }
 
-    /// When the incomplete set must be forgotten.
+    /// Returns the time at which the incomplete message expires.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.set.as_ref().map(|set| set.expires)
     }
 
-    /// Forgets an incomplete set whose time is over.
+    /// Discards the incomplete message if it has expired.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.deadline().is_some_and(|expires| expires <= now) {
             self.set = None;
         }
     }
 
-    /// Forgets whatever is incomplete, for example because its message was completed another way.
+    /// Discards all stored fragments, for example because the message also arrived unfragmented.
     pub(crate) fn clear(&mut self) {
         self.set = None;
     }

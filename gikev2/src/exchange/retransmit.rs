@@ -1,8 +1,9 @@
-//! Retransmission by the side that sent a request (RFC 7296 §2.1, §2.4).
+//! Request retransmission (RFC 7296 §2.1, §2.4).
 //!
-//! Repeats are byte-identical. With them go, after two copies without an answer, the same messages cut small, since the way may
-//! lose large packets (RFC 7383 §2.5.1). The waiting time grows by half with each try up to a maximum and is
-//! spread by a random quarter, so that members that lost the same key server do not come back in step.
+//! Retransmissions are byte-identical. After two transmissions without a response, the request is
+//! also sent in small fragments, in case the path drops large packets (RFC 7383 §2.5.1). The
+//! timeout grows by 50% per attempt up to a maximum. It has ±25% jitter, so that members that lost
+//! the same key server do not retry in lockstep.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +11,14 @@ use super::Turn;
 use crate::Entropy;
 use crate::wire::{ExchangeType, Header};
 
-/// How often and how patiently a request is repeated.
+/// Backoff and retry limit for request retransmission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetransmissionPolicy {
-    /// Wait before the first repetition.
+    /// Timeout before the first retransmission.
     pub initial: Duration,
-    /// Longest wait between two repetitions.
+    /// Maximum timeout between retransmissions.
     pub maximum: Duration,
-    /// Repetitions before the exchange is given up.
+    /// Number of retransmissions before the exchange fails.
     pub repetitions: u32,
 }
 
@@ -32,7 +33,7 @@ impl Default for RetransmissionPolicy {
 }
 
 impl RetransmissionPolicy {
-    /// The wait before repetition number `repetition` (from zero), spread by up to a quarter either way.
+    /// Returns the timeout before retransmission number `attempt` (zero-based), with ±25% jitter.
     pub fn wait(&self, repetition: u32, entropy: &mut dyn Entropy) -> Duration {
         let mut wait = self.initial;
         for _ in 0..repetition {
@@ -45,24 +46,25 @@ impl RetransmissionPolicy {
         let mut random = [0u8; 2];
         entropy.fill(&mut random);
         let spread = u32::from(u16::from_be_bytes(random));
-        // Between 3/4 and 5/4 of the wait: 49152/65536 + up to 32767/65536.
+        // Scale the timeout by a factor between 3/4 and 5/4: 49152/65536 plus up to 32767/65536.
         wait.saturating_mul(49_152 + spread / 2) / 65_536
     }
 }
 
-/// The first repetition that is also sent small.
+/// The first retransmission that is also sent in small fragments.
 const FIRST_SMALL: u32 = 2;
 
-/// A request that waits for its answer.
+/// Retransmission state of a request that is awaiting its response.
 pub struct Outstanding {
     datagrams: Vec<Vec<u8>>,
-    /// The same message, cut small; empty when it is not.
+    /// The same request in minimum-size fragments, or empty if there is no such fallback.
     small: Vec<Vec<u8>>,
     repetition: u32,
     deadline: Instant,
 }
 
-/// A request of our own in an IKE SA: one at a time (RFC 7296 §2.3).
+/// A locally initiated exchange that is awaiting its response. An IKE SA has at most one
+/// (RFC 7296 §2.3).
 pub(crate) struct Asked {
     pub(crate) exchange: ExchangeType,
     pub(crate) message_id: u32,
@@ -75,19 +77,19 @@ impl Asked {
     }
 }
 
-/// What to do when the waiting time of an outstanding request is over.
+/// The action to take after checking a request's retransmission timer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Due {
-    /// The wait is not over yet.
+    /// The timer has not expired yet.
     NotYet,
-    /// Send [`Outstanding::datagrams`] again.
+    /// Send [`OutstandingRequest::datagrams`] again.
     Repeat,
-    /// Every repetition was used.
+    /// The retransmission limit has been reached.
     GiveUp,
 }
 
 impl Outstanding {
-    /// Starts waiting for the answer to `datagrams`, which are being sent now.
+    /// Starts the retransmission timer for `datagrams`, which the caller is about to send.
     pub fn new(
         datagrams: Vec<Vec<u8>>,
         policy: &RetransmissionPolicy,
@@ -101,13 +103,16 @@ impl Outstanding {
         }
     }
 
-    /// The same with the message also cut small.
+    /// Adds a copy of the request in small fragments, for use in later retransmissions.
     pub(crate) fn or_small(self, small: Vec<Vec<u8>>) -> Self {
         Self { small, ..self }
     }
 
-    /// The datagrams of the request to send now, without the non-ESP marker. The small ones come first: whoever gets those
-    /// answers in their size. Only by the others does a peer recognise a request whose answer changed its keys.
+    /// Returns the datagrams to send for the current attempt, without the non-ESP marker.
+    ///
+    /// Small fragments come first, so that the peer responds with the same fragment size. The
+    /// original datagrams are still needed: if the exchange changed the peer's keys, it can only
+    /// recognize an identical retransmission.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small: &[Vec<u8>] = if self.repetition < FIRST_SMALL {
             &[]
@@ -117,12 +122,12 @@ impl Outstanding {
         [small, &self.datagrams].concat()
     }
 
-    /// When [`Self::handle_timeout`] has something to say.
+    /// Returns the time at which [`Self::handle_timeout`] must be called.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Says what is due at `now` and starts the next wait.
+    /// Returns the action that is due at `now`, and restarts the timer on a retransmission.
     pub fn handle_timeout(
         &mut self,
         policy: &RetransmissionPolicy,

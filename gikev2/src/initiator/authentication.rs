@@ -1,5 +1,5 @@
-//! GSA_AUTH and childless IKE_AUTH from the member's side: prove who we are, and that the key server is one we may
-//! listen to (RFC 9838 §2.3.1, §2.3.3).
+//! The member's side of GSA_AUTH and childless IKE_AUTH: authenticates the member and verifies that
+//! the key server is authorized (RFC 9838 §2.3.1, §2.3.3).
 
 use crate::exchange::authentication::{AuthenticationError, Credentials, Proofs, Transcript};
 use crate::exchange::key_schedule::Role;
@@ -15,7 +15,7 @@ use super::{
 };
 
 impl Initiator {
-    /// Sends our proof with whatever we want of the key server.
+    /// Sends the GSA_AUTH or childless IKE_AUTH request.
     pub(super) fn send_authentication(
         &mut self,
         turn: &mut Turn<'_>,
@@ -65,7 +65,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes in the answer to our proof.
+    /// Handles the GSA_AUTH or IKE_AUTH response.
     pub(super) fn handle_authentication_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -84,7 +84,7 @@ impl Initiator {
         let identity = match self.authenticate(&keyed, message_id, &answer) {
             Ok(identity) => identity,
             Err(error) => {
-                // It is told once; no answer is awaited (RFC 7296 §2.21.2).
+                // Notify the key server once, without waiting for a response (RFC 7296 §2.21.2).
                 let payloads = [Payload::notification(NotifyType::AUTHENTICATION_FAILED)];
                 let _ = self.send_request(turn, &mut keyed, ExchangeType::INFORMATIONAL, &payloads);
                 return self.fail(InitiatorError::Authentication(error));
@@ -110,7 +110,7 @@ impl Initiator {
         }
     }
 
-    /// Turns an authenticated answer into its event.
+    /// Processes an authenticated registration response and emits the resulting event.
     pub(super) fn conclude_registration(
         &mut self,
         turn: &mut Turn<'_>,
@@ -145,7 +145,7 @@ impl Initiator {
         }
     }
 
-    /// Checks who the key server is: first whether it may be one at all, then whether it proves it.
+    /// Checks that the key server's identity is allowed, then verifies its AUTH payload.
     fn authenticate(
         &self,
         keyed: &Keyed,
@@ -179,7 +179,7 @@ impl Initiator {
     }
 }
 
-/// IDg, SAg and notifications of a registration.
+/// Builds the IDg, SAg and Notify payloads of a registration request.
 pub(super) fn registration_payloads(
     config: &Config,
     parameters: &RegistrationParameters,

@@ -1,4 +1,4 @@
-//! How a member's end is set up.
+//! Initiator (group member) configuration.
 
 use crate::exchange::authentication::Credentials;
 use crate::exchange::identity::IdentityPattern;
@@ -8,47 +8,50 @@ use crate::wire::{Identification, Proposal, Spi};
 
 /// Configuration of an [`super::Initiator`].
 pub struct Config {
-    /// Who we are (IDi).
+    /// The local identity (IDi).
     pub identity: Identification,
-    /// How we prove it, and how the key server must.
+    /// The local credentials. The key server must use the same authentication method.
     pub credentials: Credentials,
-    /// Who may be the key server. An identity matching none of these is refused even with a good proof.
+    /// The allowed key server identities. Any other identity is rejected, even if it authenticates
+    /// successfully.
     pub key_server_identities: Vec<IdentityPattern>,
-    /// What to do once keys are agreed.
+    /// The exchange to run after the key exchange.
     pub purpose: Purpose,
-    /// What to offer for the IKE SA, the preferred one first.
+    /// The IKE SA proposals to offer, in order of preference.
     pub proposals: Vec<IkeProposal>,
-    /// Whether to announce our private extensions ([`crate::wire::private`]). Without them we are to the key server
-    /// like a member of another make.
+    /// Whether to announce the getvpn private extensions ([`crate::wire::private`]). Without them,
+    /// the key server treats this member as a third-party implementation.
     pub private_extensions: bool,
-    /// Capabilities (SAg) that third-party key servers are told in place of [`RegistrationParameters::capabilities`]; empty
-    /// when they are the same.
+    /// Capabilities (SAg) sent to third-party key servers instead of
+    /// [`RegistrationParameters::capabilities`]. If empty, all key servers get the same
+    /// capabilities.
     pub third_party_capabilities: Vec<Proposal>,
     /// Whether to offer IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// Most octets of one IKE message when the peer can take fragments (RFC 7383). Excludes IP and UDP headers.
+    /// Maximum size in bytes of an IKE datagram if the peer supports fragmentation (RFC 7383).
+    /// Excludes IP and UDP headers.
     pub fragment_size: usize,
-    /// When to go over to UDP port 4500.
+    /// The policy for switching to UDP port 4500.
     pub nat_traversal: NatTraversal,
-    /// Repetition of requests.
+    /// The retransmission policy for requests.
     pub retransmission: RetransmissionPolicy,
 }
 
-/// When an IKE SA goes over to UDP port 4500, right after IKE_SA_INIT (RFC 7296 §2.23). With a responder that is named at
-/// that port it is there from the start.
+/// The policy for switching an IKE SA to UDP port 4500 after IKE_SA_INIT (RFC 7296 §2.23). If the
+/// responder is configured with port 4500, that port is used from the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum NatTraversal {
-    /// When NAT detection finds a translator on the way.
+    /// Switch to port 4500 if a NAT is detected.
     #[default]
     Auto,
-    /// Always: every responder has to take requests there, with or without a translator.
+    /// Always switch to port 4500. Responders must accept requests on that port even without a NAT.
     Required,
-    /// Never, also with a translator on the way: our own port stays.
+    /// Never change the local port, even if a NAT is detected.
     Disabled,
 }
 
 impl Config {
-    /// A configuration with defaults for algorithms, sizes and times.
+    /// Creates a configuration with default algorithms, sizes and timeouts.
     pub fn new(
         identity: Identification,
         credentials: Credentials,
@@ -71,26 +74,28 @@ impl Config {
     }
 }
 
-/// What an IKE SA is for.
+/// The purpose of an IKE SA.
 #[derive(Debug, Clone)]
 pub enum Purpose {
     /// Join a group with GSA_AUTH (RFC 9838 §2.3).
     Registration(RegistrationParameters),
-    /// Authenticate only, by childless IKE_AUTH (RFC 6023). Works with stock IKEv2 responders.
+    /// Only authenticate, using childless IKE_AUTH (RFC 6023). Works with standard IKEv2
+    /// responders.
     ChildlessAuthentication,
 }
 
-/// What to ask of the key server.
+/// The parameters of a registration request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistrationParameters {
     /// The group (IDg).
     pub group: Identification,
-    /// GM Supported Transforms (SAg); empty sends none.
+    /// GM Supported Transforms (SAg). The payload is omitted if this is empty.
     pub capabilities: Vec<Proposal>,
-    /// The number of Sender-IDs wanted; `None` for a member that only receives.
+    /// The number of Sender-IDs to request, or `None` for a receive-only member.
     pub sender_ids: Option<u32>,
-    /// Whether we can acknowledge rekeys.
+    /// Whether this member supports rekey acknowledgements.
     pub acknowledges: bool,
-    /// Data SAs with which we sealed nearly as much as the policy allows. Only a key server of ours is told.
+    /// Data SAs on which this member is close to the policy's usage limit. Only reported to getvpn
+    /// key servers.
     pub used_traffic_keys: Vec<Spi>,
 }

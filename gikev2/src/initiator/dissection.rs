@@ -1,18 +1,18 @@
-//! Keys for tools that read captures: tests let an independent dissector open what we sealed.
+//! Exports IKE SA keys so that tests can decrypt packet captures with an independent dissector.
 //!
-//! This module does not exist in release builds; no configuration can bring it back.
+//! This module is compiled out of release builds and cannot be enabled by configuration.
 
 use super::Initiator;
 use crate::Secret;
 use crate::wire::IkeSpi;
 
-/// What a dissector needs to open the protected messages of one IKE SA.
+/// The SPIs and keys that a packet dissector needs to decrypt an IKE SA's messages.
 pub struct DissectorKeys {
     /// SPIi.
     pub initiator_spi: IkeSpi,
     /// SPIr.
     pub responder_spi: IkeSpi,
-    /// SK_d, from which GSK_w follows (RFC 9838 §3.1.1).
+    /// SK_d, from which GSK_w is derived (RFC 9838 §3.1.1).
     pub derivation: Secret,
     /// SK_ei, with its salt.
     pub initiator_encryption: Secret,
@@ -21,7 +21,8 @@ pub struct DissectorKeys {
 }
 
 impl Initiator {
-    /// The keys in force now; `None` before IKE_SA_INIT is answered and after the end. Debug builds only.
+    /// Returns the current keys, or `None` before IKE_SA_INIT completes or after the SA is closed.
+    /// Debug builds only.
     pub fn dissector_keys(&self) -> Option<DissectorKeys> {
         let schedule = &self.state.keyed()?.schedule;
         let [derivation, initiator_encryption, responder_encryption] = schedule.dissection();

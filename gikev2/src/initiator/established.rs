@@ -1,4 +1,5 @@
-//! The IKE SA once it is up: further registrations, leaving, liveness, Delete in both directions.
+//! Exchanges on an established IKE SA: further registrations, leaving a group, liveness checks, and
+//! Delete from either side.
 
 use std::time::Instant;
 
@@ -18,15 +19,15 @@ use super::inband;
 use super::state::{Keyed, Pending, State};
 use super::{Event, Initiator, InitiatorError, RegistrationParameters, Turn};
 
-/// Our last answer, for repetitions of its request.
+/// The last response sent, cached for retransmitted requests.
 pub(super) struct Answered {
     message_id: u32,
     datagrams: Vec<Vec<u8>>,
 }
 
 impl Initiator {
-    /// Registers to another group, or to the same one again, over the IKE SA that is up (GSA_REGISTRATION).
-    /// Answers `false` when that is not possible now.
+    /// Registers with a group, new or already joined, over the established IKE SA
+    /// (GSA_REGISTRATION). Returns `false` if the request cannot be sent now.
     pub fn register(
         &mut self,
         now: Instant,
@@ -42,8 +43,8 @@ impl Initiator {
         self.ask(Turn { now, entropy }, pending, &payloads)
     }
 
-    /// Leaves `group`: `unacceptable` says that its policy cannot be used here (NO_PROPOSAL_CHOSEN) rather than any
-    /// other reason (REGISTRATION_FAILED). Answers `false` when that is not possible now.
+    /// Leaves `group`. Sends NO_PROPOSAL_CHOSEN if `policy_rejected` is set, and
+    /// REGISTRATION_FAILED otherwise. Returns `false` if the request cannot be sent now.
     pub fn leave(
         &mut self,
         now: Instant,
@@ -63,19 +64,19 @@ impl Initiator {
         self.ask(Turn { now, entropy }, Pending::Leave, &payloads)
     }
 
-    /// Asks the key server whether it is alive: [`Event::Failed`] follows when it is not. Answers `false` when
-    /// that is not possible now.
+    /// Sends a liveness check. [`Event::Failed`] is emitted if the key server does not respond.
+    /// Returns `false` if the request cannot be sent now.
     pub fn probe(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         self.ask(Turn { now, entropy }, Pending::Probe, &[])
     }
 
-    /// Deletes the IKE SA. Answers `false` when that is not possible now.
+    /// Deletes the IKE SA. Returns `false` if the request cannot be sent now.
     pub fn delete(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let payloads = [Payload::Delete(Delete::IkeSa)];
         self.ask(Turn { now, entropy }, Pending::Delete, &payloads)
     }
 
-    /// Sends a request, when the IKE SA is up and no other is on its way.
+    /// Sends a request if the IKE SA is established and no other request is in flight.
     fn ask(&mut self, mut turn: Turn<'_>, pending: Pending, payloads: &[Payload]) -> bool {
         let mut secured = match std::mem::replace(&mut self.state, State::Closed) {
             State::Established(secured, Pending::Nothing) => secured,
@@ -95,7 +96,7 @@ impl Initiator {
         sent
     }
 
-    /// Takes in the answer to the request that is on its way.
+    /// Handles the response to the in-flight request.
     pub(super) fn handle_answer(&mut self, turn: &mut Turn<'_>, message: &Message<'_>) {
         let header = message.header;
         let asked = self.outstanding.as_ref();
@@ -151,7 +152,7 @@ impl Initiator {
         }
     }
 
-    /// Takes in a request of the key server: liveness, Delete, or an inband rekey.
+    /// Handles a request from the key server: a liveness check, a Delete or an in-band rekey.
     pub(super) fn handle_request(
         &mut self,
         turn: &mut Turn<'_>,
@@ -180,7 +181,8 @@ impl Initiator {
         let Keyed { schedule, peer, .. } = &secured.keyed;
         let whole = matches!(message.protected, Some(Protected::Whole(_)));
         let allowed = match header.exchange {
-            // These are short; a fragmented one is none of ours.
+            // INFORMATIONAL and CREATE_CHILD_SA requests are short, so fragments of them are
+            // ignored.
             ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => whole,
             ExchangeType::GSA_INBAND_REKEY => secured.registered && (whole || peer.fragmentation),
             _ => false,

@@ -1,34 +1,38 @@
-//! What the initiator tells its owner.
+//! Events emitted by the initiator.
 
 use super::error::InitiatorError;
 use crate::exchange::delivery::{InbandRekey, Refusal, Registration};
 use crate::wire::Identification;
 
-/// Something the owner of the initiator has to know.
+/// An event that the initiator reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// The key server admitted us: install this.
+    /// Registration succeeded. The caller should install the policy and keys.
     Registered(Box<Registration>),
-    /// The key server proved itself and refused the registration. The IKE SA is still up.
+    /// The authenticated key server rejected the registration. The IKE SA remains established.
     Refused(Refusal),
-    /// The key server admitted us with policy and keys that cannot be used; names the rule they break. It is being
-    /// told so with GSA_REGISTRATION and NO_PROPOSAL_CHOSEN (RFC 9838 §2.3.2), and [`Event::Left`] follows when it
-    /// has heard. The IKE SA is still up.
+    /// The key server accepted the registration, but its policy or keys are invalid for the given
+    /// reason.
+    ///
+    /// The initiator sends GSA_REGISTRATION with NO_PROPOSAL_CHOSEN (RFC 9838 §2.3.2) and emits
+    /// [`Event::Left`] when the key server responds. The IKE SA remains established.
     Unusable(&'static str),
-    /// The key server sent new keys or deletions over the IKE SA (GSA_INBAND_REKEY); it has our confirmation. Apply them.
+    /// The key server sent new keys or deletions in a GSA_INBAND_REKEY, which has been
+    /// acknowledged. The caller should apply them.
     Rekeyed(Box<InbandRekey>),
-    /// The key server sent such a rekey that cannot be used; names the rule it breaks. Register again.
+    /// The key server sent an in-band rekey that is invalid for the given reason. The caller should
+    /// register again.
     RekeyUnusable(&'static str),
     /// Childless IKE_AUTH succeeded.
     Authenticated {
-        /// The peer's proven identity.
+        /// The peer's authenticated identity.
         peer: Identification,
     },
     /// The request to leave the group was confirmed.
     Left,
-    /// The attempt is over without success. Nothing more will happen here.
+    /// The registration attempt or IKE SA failed. No further events follow.
     Failed(InitiatorError),
-    /// The IKE SA was deleted, by the key server or at our own wish. What was registered stays in force when it
-    /// includes a Rekey SA (RFC 9838 §2.3.3).
+    /// The IKE SA was deleted by either side. A registration that includes a Rekey SA remains valid
+    /// (RFC 9838 §2.3.3).
     Deleted,
 }

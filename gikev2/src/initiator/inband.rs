@@ -1,4 +1,5 @@
-//! What a GSA_INBAND_REKEY says (RFC 9838 §2.4.2): everything is checked and unwrapped before anything is handed over.
+//! GSA_INBAND_REKEY processing (RFC 9838 §2.4.2). The whole message is validated and unwrapped
+//! before any of it is returned.
 
 use crate::exchange::delivery::{InbandRekey, read_deletes};
 use crate::exchange::download;
@@ -8,7 +9,7 @@ use crate::exchange::policy::{self, Carrier, Mismatch};
 
 use super::registration::rekey_key;
 
-/// Reads the payloads of a GSA_INBAND_REKEY.
+/// Validates the payloads of a GSA_INBAND_REKEY and unwraps its keys.
 pub(super) fn read(
     schedule: &KeySchedule,
     message_id: u32,

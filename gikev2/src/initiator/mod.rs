@@ -1,7 +1,9 @@
-//! The group member's end of a registration (RFC 9838 §2.3): one [`Initiator`] is one IKE SA to one key server.
+//! The group member's side of a registration (RFC 9838 §2.3). Each [`Initiator`] is one IKE SA with
+//! one key server.
 //!
-//! It proves who it is, checks that the key server is one it may listen to, and hands over policy and keys. Whether
-//! to accept the policy, when to try again and with which key server is the owner's business.
+//! The initiator authenticates itself, verifies that the key server is authorized, and returns the
+//! policy and keys. The caller decides whether to accept the policy, when to retry and which key
+//! server to use.
 
 mod authentication;
 mod config;
@@ -41,7 +43,7 @@ use crate::{Entropy, Transmit};
 use established::Answered;
 use state::{Keyed, Pending, State};
 
-/// One registration attempt, and the IKE SA that comes of it.
+/// A registration attempt and the resulting IKE SA.
 pub struct Initiator {
     config: Config,
     local: SocketAddr,
@@ -53,21 +55,25 @@ pub struct Initiator {
     own_requests: SendCounter,
     window: ReceiveWindow,
     answered: Option<Answered>,
-    /// The datagram by which repetitions of the key server's last request are recognised.
+    /// SHA-256 of the key server's last request datagram, used to recognize retransmissions.
     last_request: [u8; 32],
-    /// Fragments of an answer, and of a request of the key server: both may be on their way at once.
+    /// Reassembly buffer for responses. Requests from the key server use a separate buffer, because
+    /// both can be in flight at once.
     reassembly: Reassembly,
     request_reassembly: Reassembly,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
     refused_policy: Option<GroupSecurityAssociation>,
-    /// The wall clock in seconds when the last datagram came.
+    /// Arrival time of the last datagram, in Unix seconds.
     unix_time: u64,
 }
 
 impl Initiator {
-    /// Starts a registration at `remote`; the first datagram is ready in [`Self::poll_transmit`]. One at port 4500 is asked
-    /// from our port 4500, unless [`Config::nat_traversal`] keeps us away from it.
+    /// Starts a registration with `remote`. The first datagram is available from
+    /// [`Self::poll_transmit`].
+    ///
+    /// If the remote port is 4500, local port 4500 is used too, unless [`Config::nat_traversal`] is
+    /// disabled.
     pub fn new(
         config: Config,
         mut local: SocketAddr,
@@ -75,8 +81,9 @@ impl Initiator {
         now: Instant,
         entropy: &mut dyn Entropy,
     ) -> Self {
-        // Where several key servers share an address, what stands before them tells them apart by ports: with the same two
-        // ports from the first message on, all messages reach the same one (RFC 7296 §2.23).
+        // A load balancer in front of several key servers selects the backend by port. Using the
+        // same ports from the first message on keeps the whole exchange on one key server
+        // (RFC 7296 §2.23).
         if remote.port() == NAT_TRAVERSAL_PORT && config.nat_traversal != NatTraversal::Disabled {
             local.set_port(NAT_TRAVERSAL_PORT);
         }
@@ -105,14 +112,17 @@ impl Initiator {
         initiator
     }
 
-    /// The policy of the last [`Event::Unusable`] or [`Event::RekeyUnusable`], if there was one. The key server has proven
-    /// itself: what it wants protected must not leave unencrypted, although there is no key for it.
+    /// Takes the policy that caused the last [`Event::RegistrationUnusable`] or
+    /// [`Event::RekeyUnusable`], if any.
+    ///
+    /// The key server is authenticated, so traffic covered by this policy must not be sent
+    /// unencrypted, even though there is no key for it.
     pub fn take_refused_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.refused_policy.take()
     }
 
-    /// Takes a datagram in. `unix_time` (seconds) decides whether certificates are valid. Datagrams that are not
-    /// from our key server, or not for this IKE SA, change nothing.
+    /// Processes a received datagram. `unix_time` (seconds) is used for certificate validation.
+    /// Datagrams from other hosts or for other IKE SAs are ignored.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -157,7 +167,7 @@ impl Initiator {
         }
     }
 
-    /// Does what is due at `now`.
+    /// Handles the retransmission and reassembly timers that have expired at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.reassembly.handle_timeout(now);
         self.request_reassembly.handle_timeout(now);
@@ -170,8 +180,9 @@ impl Initiator {
         {
             Due::NotYet => {}
             Due::Repeat => {
-                // An error that nobody proved is believed now and not after all repetitions: a member that is refused goes on
-                // to the next key server at once, and who can forge an error to stop us can forge a good answer as well.
+                // Act on an unauthenticated error at the first retransmission timeout, so that a
+                // rejected member fails over quickly. An attacker who can forge the error could
+                // also forge a valid response.
                 let hint = match &mut self.state {
                     State::Opening(opening) => opening.hint.take(),
                     _ => None,
@@ -189,17 +200,17 @@ impl Initiator {
         }
     }
 
-    /// The next datagram to send.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next thing to tell the owner.
+    /// Returns the next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let repetition = self
             .outstanding
@@ -212,17 +223,19 @@ impl Initiator {
         repetition.into_iter().chain(reassembly).min()
     }
 
-    /// Whether nothing more will happen: drop it once its events and datagrams are taken.
+    /// Returns whether the IKE SA is closed. The initiator can then be dropped once its events and
+    /// datagrams are drained.
     pub fn is_closed(&self) -> bool {
         matches!(self.state, State::Closed)
     }
 
-    /// The addresses this IKE SA uses now; they move to port 4500 as [`Config::nat_traversal`] says.
+    /// Returns the current local and remote addresses. They may switch to port 4500, depending on
+    /// [`Config::nat_traversal`].
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }
 
-    /// Nobody answers any more.
+    /// Closes the IKE SA after the last retransmission has timed out.
     fn give_up(&mut self, exchange: ExchangeType) {
         match &mut self.state {
             State::Opening(opening) => {
@@ -258,7 +271,7 @@ impl Initiator {
         }
     }
 
-    /// Sends a request and waits for its answer.
+    /// Queues a request and starts its retransmission timer.
     fn send(
         &mut self,
         turn: &mut Turn<'_>,
@@ -277,7 +290,7 @@ impl Initiator {
         self.transmit(datagrams);
     }
 
-    /// Seals a request under the keys of `keyed` and sends it.
+    /// Encrypts a request with the keys of `sa` and sends it.
     fn send_request(
         &mut self,
         turn: &mut Turn<'_>,
@@ -302,7 +315,8 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(unusable)?;
-        // The answer to a short request may be long. Those about the IKE SA itself are short both ways.
+        // Prepare small fragments even for a short request, because its response may be large.
+        // INFORMATIONAL exchanges are short in both directions and do not need them.
         let small = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small(&header, &chain, &datagrams)
         } else {

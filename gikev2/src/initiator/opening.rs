@@ -19,7 +19,7 @@ use crate::wire::{
 use super::state::{Keyed, Opening, Peer, State};
 use super::{Config, Initiator, InitiatorError, NatTraversal, Purpose, Turn};
 
-/// Times a key server may ask for a cookie or for another method before we give up.
+/// Maximum number of IKE_SA_INIT retries for a cookie or a different key exchange method.
 const MOST_RETRIES: u8 = 6;
 
 impl Initiator {
@@ -44,7 +44,7 @@ impl Initiator {
             hint: None,
             request: Vec::new(),
         };
-        // The number of IKE_SA_INIT and of all its retries is zero.
+        // IKE_SA_INIT and all its retries use Message ID 0.
         self.own_requests.take();
         self.send_opening(turn, opening)
     }
@@ -95,8 +95,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes in an answer to IKE_SA_INIT. Nothing in it is authenticated yet: an error is remembered and believed
-    /// only if no better answer comes.
+    /// Handles an IKE_SA_INIT response. The response is unauthenticated, so an error notification
+    /// is saved and only reported if no valid response arrives.
     pub(super) fn handle_opening_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -177,7 +177,7 @@ impl Initiator {
         }
     }
 
-    /// Repeats IKE_SA_INIT with something changed.
+    /// Applies `change` to the request state and sends IKE_SA_INIT again.
     fn retry(
         &mut self,
         turn: &mut Turn<'_>,
@@ -210,7 +210,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Finishes the additional key exchange: fold the answer under the old keys, then mix.
+    /// Completes the additional key exchange and updates the keys. The response must already have
+    /// been added to IntAuth under the old keys.
     pub(super) fn handle_intermediate_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -241,8 +242,9 @@ fn begin_key_exchange(
         .map_err(|_| InitiatorError::Configuration("the key exchange method is not available"))
 }
 
-/// The keys that follow from an acceptable answer. `None` when the answer is not a legal one for our request; it is ignored
-/// then, because anybody on the path can make up such an answer.
+/// Derives the IKE SA keys from an IKE_SA_INIT response. Returns `None` if the response is not
+/// valid for the request. Such a response is ignored, because an on-path attacker could have forged
+/// it.
 fn agree(
     opening: &Opening,
     config: &Config,

@@ -1,5 +1,5 @@
-//! Policy and keys of an admitted member (RFC 9838 §2.3.3, §3.3): everything is checked and unwrapped before
-//! anything is handed over.
+//! Registration response processing (RFC 9838 §2.3.3, §3.3). All policy and keys are validated and
+//! unwrapped before any are returned.
 
 use crate::Secret;
 use crate::exchange::download;
@@ -11,10 +11,10 @@ use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 use super::state::{Keyed, Secured};
 use super::{InitiatorError, Registration, RegistrationParameters};
 
-/// Most Sender-IDs accepted, whatever was asked for.
+/// Maximum number of Sender-IDs accepted, regardless of how many were requested.
 const MOST_SENDER_IDS: usize = 64;
 
-/// The registration in an authenticated answer.
+/// Validates an authenticated registration response and unwraps its keys.
 pub(super) fn unwrap_registration(
     secured: &Secured,
     parameters: &RegistrationParameters,
@@ -59,7 +59,7 @@ pub(super) fn unwrap_registration(
     })
 }
 
-/// The Rekey SA's keying material and the key path that led to it.
+/// Unwraps the Rekey SA's keying material and returns it with the resulting Working Key Path.
 pub(super) fn rekey_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
@@ -83,7 +83,8 @@ pub(super) fn rekey_key(
     Ok((Some((policy.spi, found.key)), path))
 }
 
-/// Sender-IDs fit the announced width, differ, and are no more than asked for (RFC 9838 §2.5.2).
+/// Checks that the Sender-IDs fit in GWP_SENDER_ID_BITS, are unique, and do not exceed the
+/// requested count (RFC 9838 §2.5.2).
 fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,

@@ -1,4 +1,4 @@
-//! Where an attempt stands: each state has one request on its way, or none.
+//! The initiator's state machine. Each state has at most one request in flight.
 
 use crate::crypto::key_exchange::PendingKeyExchange;
 use crate::exchange::authentication::Transcript;
@@ -10,19 +10,19 @@ use super::{InitiatorError, RegistrationParameters};
 
 /// The states of an [`super::Initiator`].
 pub(super) enum State {
-    /// IKE_SA_INIT is on its way.
+    /// Waiting for the IKE_SA_INIT response.
     Opening(Box<Opening>),
-    /// IKE_INTERMEDIATE with our half of an additional key exchange is on its way.
+    /// Waiting for the IKE_INTERMEDIATE response that completes the additional key exchange.
     Intermediate(Box<Keyed>, Box<PendingKeyExchange>),
-    /// GSA_AUTH or IKE_AUTH is on its way.
+    /// Waiting for the GSA_AUTH or IKE_AUTH response.
     Authenticating(Box<Keyed>),
-    /// The IKE SA is up.
+    /// The IKE SA is established.
     Established(Box<Secured>, Pending),
     Closed,
 }
 
 impl State {
-    /// The IKE SA, while it has keys.
+    /// Returns the IKE SA if it has keys in this state.
     pub(super) fn keyed(&self) -> Option<&Keyed> {
         match self {
             Self::Intermediate(keyed, _) | Self::Authenticating(keyed) => Some(keyed),
@@ -32,28 +32,28 @@ impl State {
     }
 }
 
-/// What IKE_SA_INIT needs until it is answered.
+/// The state of an IKE_SA_INIT exchange that is awaiting its response.
 pub(super) struct Opening {
-    /// Everything we offer; never narrowed by a retry.
+    /// The offered proposals. Retries always send the full list.
     pub(super) offer: Vec<Proposal>,
-    /// Our nonce, the same in every retry.
+    /// The local nonce, reused in every retry.
     pub(super) nonce: Vec<u8>,
-    /// Our half of the key exchange.
+    /// The local ephemeral key pair.
     pub(super) key_exchange: PendingKeyExchange,
     /// The key server's last cookie.
     pub(super) cookie: Option<Vec<u8>>,
-    /// Retries for a cookie or another method so far.
+    /// Number of retries so far for a cookie or a different key exchange method.
     pub(super) retries: u8,
-    /// What an unauthenticated error notification claimed. Believed only when nothing better comes.
+    /// The error from an unauthenticated notification. Only reported if no valid response arrives.
     pub(super) hint: Option<InitiatorError>,
-    /// The request as sent last.
+    /// The bytes of the most recently sent request.
     pub(super) request: Vec<u8>,
 }
 
-/// An IKE SA with keys.
+/// An IKE SA whose keys have been derived.
 pub(super) struct Keyed {
     pub(super) schedule: KeySchedule,
-    /// Empty once authentication has used it.
+    /// The IKE_SA_INIT messages, cleared after authentication.
     pub(super) transcript: Transcript,
     pub(super) peer: Peer,
 }
@@ -62,38 +62,38 @@ pub(super) struct Keyed {
 pub(super) struct Secured {
     pub(super) keyed: Keyed,
     pub(super) identity: crate::wire::Identification,
-    /// Whether we are in a group by a registration over this IKE SA.
+    /// Whether the member is registered with a group over this IKE SA.
     pub(super) registered: bool,
 }
 
-/// What IKE_SA_INIT told us about the key server.
+/// The capabilities that the key server announced in IKE_SA_INIT.
 pub(super) struct Peer {
-    /// It can take fragments.
+    /// Whether the key server supports IKE fragmentation.
     pub(super) fragmentation: bool,
-    /// It has our private extensions.
+    /// Whether the key server supports the getvpn private extensions.
     pub(super) ours: bool,
-    /// It can do without a Child SA in IKE_AUTH.
+    /// Whether the key server supports childless IKE_AUTH.
     pub(super) childless: bool,
-    /// Hashes of signatures it can verify.
+    /// The signature hash algorithms that the key server supports.
     pub(super) hashes: Vec<HashAlgorithmId>,
 }
 
 impl Peer {
-    /// What its private-use numbers mean.
+    /// Returns how to interpret the key server's private-use numbers.
     pub(super) fn private(&self) -> PrivateUse {
         PrivateUse::of_peer(self.ours)
     }
 }
 
-/// The request that is on its way in an IKE SA that is up.
+/// The in-flight request of an established IKE SA.
 pub(super) enum Pending {
     Nothing,
-    /// GSA_REGISTRATION to join.
+    /// A GSA_REGISTRATION request to join a group.
     Register(Box<RegistrationParameters>),
-    /// GSA_REGISTRATION to leave.
+    /// A GSA_REGISTRATION request to leave a group.
     Leave,
-    /// INFORMATIONAL, empty.
+    /// An empty INFORMATIONAL request (liveness check).
     Probe,
-    /// INFORMATIONAL with a Delete of the IKE SA.
+    /// An INFORMATIONAL request that deletes the IKE SA.
     Delete,
 }

@@ -1,17 +1,17 @@
-//! Keys of a group's SAs, cut out of their keying material (RFC 9838 §3.4).
+//! Splits the keying material of group SAs into individual keys (RFC 9838 §3.4).
 
 use crate::Secret;
 use crate::crypto::aead::{AeadAlgorithm, AeadKey};
 
 use super::ike_sa::KEY_WRAP_KEY_LENGTH;
 
-/// Keying material does not have exactly the length its SA needs.
+/// The keying material has the wrong length for its SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("keying material of {found} octets, exactly {expected} needed")]
 pub struct KeyingMaterialError {
-    /// Octets needed.
+    /// Expected length in bytes.
     pub expected: usize,
-    /// Octets given.
+    /// Actual length in bytes.
     pub found: usize,
 }
 
@@ -22,15 +22,15 @@ pub struct RekeySaKeys {
 }
 
 impl RekeySaKeys {
-    /// Octets of the keying material of a Rekey SA with this cipher and KW_5649_256.
+    /// Returns the keying material length in bytes for a Rekey SA with this cipher and KW_5649_256.
     pub fn keying_material_length(algorithm: AeadAlgorithm) -> usize {
         algorithm.keying_material_length() + KEY_WRAP_KEY_LENGTH
     }
 
-    /// Splits keying material.
+    /// Splits keying material into GSK_e and GSK_w.
     ///
     /// # Errors
-    /// [`KeyingMaterialError`] when its length is not exactly the one needed.
+    /// [`KeyingMaterialError`] if the material has the wrong length.
     pub fn new(algorithm: AeadAlgorithm, material: &Secret) -> Result<Self, KeyingMaterialError> {
         let expected = Self::keying_material_length(algorithm);
         let wrong_length = KeyingMaterialError {
@@ -49,12 +49,12 @@ impl RekeySaKeys {
         })
     }
 
-    /// GSK_e, with its salt.
+    /// Returns the encryption key GSK_e, including its salt.
     pub fn encryption(&self) -> &AeadKey {
         &self.encryption
     }
 
-    /// GSK_w, the default key wrap key of messages over this SA.
+    /// Returns GSK_w, the default key wrap key for messages on this SA.
     pub fn key_wrap(&self) -> &Secret {
         &self.key_wrap
     }

@@ -1,33 +1,34 @@
-//! Keys of an IKE SA (RFC 7296 §2.14, RFC 9370 §2.2.2) and what is derived from them for groups (RFC 9838 §3.1.1).
+//! IKE SA key derivation (RFC 7296 §2.14, RFC 9370 §2.2.2), including the default key wrap key
+//! (RFC 9838 §3.1.1).
 
 use crate::Secret;
 use crate::crypto::aead::{AeadAlgorithm, AeadKey};
 use crate::crypto::prf::Prf;
 
-/// Label of the default key wrap key, without terminator.
+/// The derivation label of the default key wrap key, without a NUL terminator.
 pub const KEY_WRAP_LABEL: &[u8] = b"Key Wrap for G-IKEv2";
-/// Octets of the default key wrap key, GSK_w, of an IKE SA or Rekey SA with KW_5649_256.
+/// Length in bytes of the default key wrap key (GSK_w) of an IKE SA or Rekey SA with KW_5649_256.
 pub const KEY_WRAP_KEY_LENGTH: usize = 32;
 
-/// Keys could not be derived. With the algorithms of this library it does not happen.
+/// Key derivation failed. This cannot happen with the supported algorithms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("keys of the IKE SA cannot be derived")]
 pub struct DerivationError;
 
-/// What enters every derivation besides the shared secret. Nonces are payload contents.
+/// The SPIs and nonces used in key derivation. Nonces exclude the payload header.
 #[derive(Debug, Clone, Copy)]
 pub struct KeySeed<'a> {
-    /// SPIi, 8 octets.
+    /// SPIi, 8 bytes.
     pub initiator_spi: &'a [u8],
-    /// SPIr, 8 octets.
+    /// SPIr, 8 bytes.
     pub responder_spi: &'a [u8],
-    /// Ni.
+    /// The initiator's nonce (Ni).
     pub initiator_nonce: &'a [u8],
-    /// Nr.
+    /// The responder's nonce (Nr).
     pub responder_nonce: &'a [u8],
 }
 
-/// SK_d, SK_ei, SK_er, SK_pi, SK_pr. With an AEAD cipher SK_ai and SK_ar are empty.
+/// The keys of an IKE SA: SK_d, SK_ei, SK_er, SK_pi and SK_pr. AEAD ciphers need no SK_ai or SK_ar.
 pub struct IkeSaKeys {
     prf: Prf,
     aead: AeadAlgorithm,
@@ -36,14 +37,14 @@ pub struct IkeSaKeys {
     pub initiator_encryption: AeadKey,
     /// SK_er, with its salt.
     pub responder_encryption: AeadKey,
-    /// SK_pi.
+    /// SK_pi, used for the initiator's AUTH payload.
     pub initiator_proof: Secret,
-    /// SK_pr.
+    /// SK_pr, used for the responder's AUTH payload.
     pub responder_proof: Secret,
 }
 
 impl IkeSaKeys {
-    /// `SKEYSEED = prf(Ni | Nr, g^ir)`, then all keys.
+    /// Derives the initial keys from `SKEYSEED = prf(Ni | Nr, g^ir)`.
     ///
     /// # Errors
     /// [`DerivationError`].
@@ -58,7 +59,8 @@ impl IkeSaKeys {
         Self::expand(prf, aead, seed, &skeyseed)
     }
 
-    /// The keys after an additional key exchange: `SKEYSEED(n) = prf(SK_d(n-1), SK(n) | Ni | Nr)`.
+    /// Derives the keys that follow an additional key exchange:
+    /// `SKEYSEED(n) = prf(SK_d(n-1), SK(n) | Ni | Nr)`.
     ///
     /// # Errors
     /// [`DerivationError`].
@@ -72,7 +74,7 @@ impl IkeSaKeys {
         Self::expand(self.prf, self.aead, seed, &skeyseed)
     }
 
-    /// GSK_w: `prf+(SK_d, "Key Wrap for G-IKEv2")`.
+    /// Derives GSK_w as `prf+(SK_d, "Key Wrap for G-IKEv2")`.
     ///
     /// # Errors
     /// [`DerivationError`].
@@ -80,10 +82,10 @@ impl IkeSaKeys {
         self.from_derivation_key(KEY_WRAP_LABEL, KEY_WRAP_KEY_LENGTH)
     }
 
-    /// `prf+(SK_d, label)`, `length` octets of it.
+    /// Returns the first `length` bytes of `prf+(SK_d, label)`.
     ///
     /// # Errors
-    /// [`DerivationError`] when more is asked for than prf+ can give.
+    /// [`DerivationError`] if `length` exceeds the prf+ output limit.
     pub fn from_derivation_key(
         &self,
         label: &[u8],
@@ -94,7 +96,8 @@ impl IkeSaKeys {
             .map_err(|_| DerivationError)
     }
 
-    /// SK_d, and SK_ei and SK_er each with its salt, for a dissector. Absent from release builds.
+    /// Exports SK_d, SK_ei and SK_er for a packet dissector. The encryption keys include their
+    /// salts. Only available in debug builds.
     #[cfg(debug_assertions)]
     pub(crate) fn dissection(&self) -> [Secret; 3] {
         let initiator = self.initiator_encryption.material();

@@ -1,4 +1,4 @@
-//! Every key of the protocol: how it is derived, wrapped and found (RFC 7296 §2.14, RFC 9838 §3).
+//! Key derivation, key wrapping and LKH key path resolution (RFC 7296 §2.14, RFC 9838 §3).
 
 pub mod group;
 pub mod ike_sa;

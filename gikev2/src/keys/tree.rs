@@ -1,4 +1,4 @@
-//! A member's way through the logical key hierarchy: its Working Key Path (RFC 9838 §3.3).
+//! A member's Working Key Path in the logical key hierarchy (LKH, RFC 9838 §3.3).
 
 use std::collections::BTreeSet;
 
@@ -7,21 +7,22 @@ use crate::wire::WrappedKey;
 
 use super::wrap;
 
-/// Longest chain of keys that is followed.
+/// Maximum length of a chain of wrapped keys.
 const MOST_STEPS: usize = 64;
-/// Most wrapped keys of one message that are looked at.
+/// Maximum number of wrapped keys in one message.
 const MOST_KEYS: usize = 4096;
 
-/// Why no key was found.
+/// An error unwrapping the Rekey SA's key through the key tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TreeError {
-    /// No chain of keys leads from the Rekey SA's key to a key we hold: we were excluded.
+    /// No chain of wrapped keys leads from the Rekey SA's key to a known key, so this member was
+    /// excluded.
     #[error("no key path to a key that is held")]
     NoPath,
-    /// A chain was found, but a key on it does not unwrap. Uniform on purpose.
+    /// A key in the chain failed to unwrap. The error deliberately carries no detail.
     #[error("a key on the path cannot be unwrapped")]
     Unwrap,
-    /// There are more wrapped keys than any tree needs.
+    /// The message has more wrapped keys than any key tree requires.
     #[error("too many wrapped keys")]
     TooMany,
 }
@@ -31,38 +32,40 @@ struct PathKey {
     key: Secret,
 }
 
-/// The keys from just below the Rekey SA's key to our leaf. Empty without a key tree.
+/// The LKH keys from just below the Rekey SA's key down to this member's leaf. Empty if the group
+/// has no key tree.
 #[derive(Default)]
 pub struct WorkingKeyPath {
     keys: Vec<PathKey>,
 }
 
-/// What [`WorkingKeyPath::follow`] found.
+/// The result of [`WorkingKeyPath::unwrap_sa_key`].
 pub struct Found {
     /// The Rekey SA's keying material.
     pub key: Secret,
-    /// The path to hold from now on; `None` when the one that is held stays.
+    /// The new Working Key Path, or `None` if it is unchanged.
     pub path: Option<WorkingKeyPath>,
 }
 
 impl WorkingKeyPath {
-    /// The Key IDs, from the one nearest the root to the leaf.
+    /// Returns the Key IDs in order from the root to the leaf.
     pub fn key_ids(&self) -> impl Iterator<Item = u32> {
         self.keys.iter().map(|key| key.key_id)
     }
 
-    /// Whether there is no key.
+    /// Returns whether the path has no keys.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Finds the Rekey SA's keying material among `sa_keys` and the path that belongs to it afterwards. Nothing
-    /// changes here: the caller puts the returned path in place of this one once the whole message is accepted.
+    /// Unwraps the Rekey SA's keying material from `sa_keys` and computes the new key path. The
+    /// caller installs the new path once the whole message is accepted.
     ///
-    /// `wrap_keys` are the WRAP_KEYs of the same message, `default` is GSK_w of the SA that carries it.
+    /// `wrap_keys` are the WRAP_KEYs of the same message. `default` is GSK_w of the SA that carried
+    /// the message.
     ///
     /// # Errors
-    /// [`TreeError`].
+    /// [`KeyPathError`].
     pub fn follow(
         &self,
         default: &Secret,
@@ -83,7 +86,7 @@ impl WorkingKeyPath {
         Err(outcome)
     }
 
-    /// Walks from one SA_KEY to a key that is held, then unwraps on the way back.
+    /// Follows KWK IDs from an SA_KEY to a known key, then unwraps that chain in reverse.
     fn climb(
         &self,
         sa_key: &WrappedKey,
@@ -96,7 +99,7 @@ impl WorkingKeyPath {
             .search(&mut chain, &mut visited, wrap_keys)
             .ok_or(TreeError::NoPath)?;
 
-        // Unwrap from the held key upwards; the last one is the Rekey SA's own.
+        // Unwrap from the known key towards the root. The last key unwrapped is the Rekey SA's.
         let mut key = held
             .and_then(|at| self.keys.get(at))
             .map_or(default, |held| &held.key)
@@ -112,8 +115,8 @@ impl WorkingKeyPath {
         new_keys.pop();
         new_keys.reverse();
 
-        // RFC 9838 §3.3: a new path that ends at GSK_w replaces everything; one that ends at a held key replaces what
-        // was in front of it; no new key changes nothing.
+        // A chain that ends at GSK_w replaces the whole path. A chain that ends at a known key
+        // replaces the keys above that key. Without new keys the path is unchanged (RFC 9838 §3.3).
         if new_keys.is_empty() {
             return Ok(Found { key, path: None });
         }
@@ -128,8 +131,8 @@ impl WorkingKeyPath {
         })
     }
 
-    /// Depth-first: several WRAP_KEYs may carry the same key for different subtrees. Answers the position of the held
-    /// key the chain ends at; `Some(None)` is GSK_w.
+    /// Searches depth-first for a chain to a known key, because several WRAP_KEYs may carry the
+    /// same key for different subtrees. Returns the known key's index, or `Some(None)` for GSK_w.
     fn search<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,
@@ -176,7 +179,7 @@ mod tests {
         }
     }
 
-    /// RFC 9838 Appendix A.2: GM A's registration.
+    /// Unwraps the keys of GM A's registration from RFC 9838 Appendix A.2.
     fn registered() -> Found {
         let sa_keys = [wrapped(0, 1, &key(1), &[0xa1; 68])];
         let wrap_keys = [
@@ -207,7 +210,8 @@ mod tests {
         assert!(found.path.is_none());
     }
 
-    /// RFC 9838 Appendix A.4 seen by E, whose parent 5 and grandparent 2 are replaced by 16 and 15.
+    /// The example of RFC 9838 Appendix A.4 for member E, whose parent key 5 and grandparent key 2
+    /// are replaced by 16 and 15.
     #[test]
     fn keys_above_the_held_one_are_replaced() {
         let path = WorkingKeyPath {

@@ -1,24 +1,27 @@
-//! AES key wrap with padding (RFC 5649): how keys travel inside KD payloads (RFC 9838 §4.4.2.1.2, §4.5.4).
+//! AES key wrap with padding (RFC 5649), used for the keys in KD payloads
+//! (RFC 9838 §4.4.2.1.2, §4.5.4).
 
 use aws_lc_rs::key_wrap::{AES_128, AES_256, AesKek, KeyWrapPadded};
 use zeroize::Zeroizing;
 
 use crate::Secret;
 
-/// Most octets of a wrapped key (RFC 9838 §4.4.2.1.2: keys of up to 256 octets).
+/// Maximum length of a wrapped key in bytes, for keys of up to 256 bytes (RFC 9838 §4.4.2.1.2).
 pub const MOST_WRAPPED: usize = 264;
-/// Least octets of a wrapped key.
+/// Minimum length of a wrapped key in bytes.
 const LEAST_WRAPPED: usize = 16;
 
-/// A key could not be wrapped or unwrapped. Uniform on purpose: what was wrong must not be told apart.
+/// A key could not be wrapped or unwrapped. The causes are deliberately indistinguishable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("key wrap failed")]
 pub struct WrapError;
 
-/// Wraps `key` under `key_wrap_key` of 16 (KW_5649_128) or 32 (KW_5649_256) octets. The result is deterministic.
+/// Wraps `key` with a 16-byte (KW_5649_128) or 32-byte (KW_5649_256) `key_wrap_key`. The result is
+/// deterministic.
 ///
 /// # Errors
-/// [`WrapError`] when the key wrap key has another length, or the key is empty or longer than 256 octets.
+/// [`WrapError`] if the key wrap key has any other length, or `key` is empty or longer than 256
+/// bytes.
 pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
     if key.is_empty() || key.len() > MOST_WRAPPED - 8 {
         return Err(WrapError);
@@ -28,10 +31,10 @@ pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
     Ok(wrapped.map_err(|_| WrapError)?.to_vec())
 }
 
-/// Unwraps what [`wrap`] made.
+/// Unwraps a key that was wrapped by [`wrap`].
 ///
 /// # Errors
-/// [`WrapError`], whatever is wrong.
+/// [`WrapError`] on any failure.
 pub fn unwrap(key_wrap_key: &Secret, wrapped: &[u8]) -> Result<Secret, WrapError> {
     if !(LEAST_WRAPPED..=MOST_WRAPPED).contains(&wrapped.len()) || !wrapped.len().is_multiple_of(8)
     {
@@ -59,7 +62,8 @@ mod tests {
         hex::decode(text).expect("test vector")
     }
 
-    /// KW_5649_256 in the worked example of the reference: offset 331 of the registration response.
+    /// Checks KW_5649_256 against the wrapped key at offset 331 of the test vector's registration
+    /// response.
     #[test]
     fn a_data_key_wraps_to_the_known_answer() {
         let kwk = Secret::new(octets(

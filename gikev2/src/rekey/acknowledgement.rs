@@ -1,18 +1,20 @@
-//! A member's acknowledgement of a GSA_REKEY: our private exchange 240, unicast to where the rekey came from.
+//! GSA_REKEY acknowledgements (private exchange 240), which a member unicasts to the source of the
+//! rekey.
 //!
-//! The message is an IKE header with the Rekey SA's SPI and the rekey's Message ID, and one notification with the
-//! registration's identifier and a MAC over header and identifier. The MAC key was derived at registration and is
-//! known to that member and the key servers only, so no member can acknowledge for another.
+//! The IKE header carries the Rekey SA's SPI and the rekey's Message ID. A single notification
+//! carries the registration ID and a MAC over the header and the ID. The MAC key is derived at
+//! registration and known only to that member and the key servers, so a member cannot forge another
+//! member's acknowledgement.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
 use super::proven::{self, Kind, Proven, ProvenError};
 
-/// Octets of a registration identifier.
+/// Length of a registration ID in bytes.
 const REGISTRATION_ID_LENGTH: usize = 8;
 
-/// Octets of an acknowledgement; all have the same length.
+/// Fixed length of an acknowledgement in bytes.
 pub const ACKNOWLEDGEMENT_LENGTH: usize = proven::length(REGISTRATION_ID_LENGTH);
 
 const KIND: Kind = Kind {
@@ -21,24 +23,24 @@ const KIND: Kind = Kind {
     notify: NotifyType::GETVPN_REGISTRATION_ID,
 };
 
-/// An acknowledgement as received. It proves nothing before [`Acknowledgement::verify`].
+/// A parsed acknowledgement. Unauthenticated until [`Acknowledgement::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// The Rekey SA.
+    /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
-    /// The acknowledged message.
+    /// The Message ID of the acknowledged rekey.
     pub message_id: u32,
-    /// The registration that acknowledges.
+    /// The registration ID of the acknowledging member.
     pub registration_id: u64,
     message: Proven<REGISTRATION_ID_LENGTH>,
 }
 
-/// The acknowledgement of message `message_id` of a Rekey SA, without non-ESP marker. `key` is the
-/// acknowledgement key of the registration.
+/// Builds the acknowledgement for rekey `message_id`, without the non-ESP marker. `key` is the
+/// registration's acknowledgement key.
 ///
 /// # Errors
 ///
-/// None that can happen; the writer's type says otherwise.
+/// Never fails in practice. The `Result` comes from the encoder.
 pub fn build(
     spi: RekeySpi,
     message_id: u32,
@@ -48,11 +50,11 @@ pub fn build(
     proven::build(KIND, spi, message_id, &registration_id.to_be_bytes(), key)
 }
 
-/// Reads an acknowledgement (without non-ESP marker).
+/// Parses an acknowledgement, without the non-ESP marker.
 ///
 /// # Errors
 ///
-/// [`ProvenError`].
+/// [`MacMessageError`].
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, ProvenError> {
     let message = Proven::parse(KIND, message)?;
     Ok(Acknowledgement {
@@ -64,7 +66,7 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, ProvenError> {
 }
 
 impl Acknowledgement {
-    /// Whether it was made with the acknowledgement key of its registration.
+    /// Returns whether the MAC is valid under `key`, the registration's acknowledgement key.
     #[must_use]
     pub fn verify(&self, key: &Secret) -> bool {
         self.message.verify(key)

@@ -1,4 +1,5 @@
-//! What an authentic GSA_REKEY message says: rules of RFC 9838 §2.4.1.5 and §5, and the way to its keys (§3.3).
+//! Validates the contents of an authenticated GSA_REKEY (RFC 9838 §2.4.1.5, §5) and unwraps its
+//! keys (§3.3).
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +20,10 @@ use crate::wire::{
 use super::RekeyError;
 use super::rekey_sa::RekeySa;
 
-/// Longest life a Rekey SA is given whatever its policy says: ten years.
+/// Upper limit on a Rekey SA's lifetime, regardless of its policy: ten years.
 const LONGEST_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Everything a message changes.
+/// The changes carried by a validated GSA_REKEY message.
 #[derive(Default)]
 pub(super) struct Content {
     pub(super) gsa: Option<GroupSecurityAssociation>,
@@ -36,8 +37,8 @@ pub(super) struct Content {
     pub(super) notifies: Vec<Notify>,
 }
 
-/// The Rekey SA of a registration, if it has one. Unsigned rekeys are not accepted: the policy must name a digital
-/// signature, and the AUTH_KEY must fit it.
+/// Builds the Rekey SA from a registration, if it has one. Unsigned rekeys are not supported, so
+/// the policy must specify a signature algorithm that matches the AUTH_KEY.
 pub(super) fn registered_rekey_sa(
     now: Instant,
     registration: &Registration,
@@ -71,7 +72,7 @@ pub(super) fn registered_rekey_sa(
     Ok(Some(sa))
 }
 
-/// The key that is going to sign rekeys, if a policy tells of one.
+/// Returns the next rekey signing key, if the policy announces one.
 fn announced_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
@@ -85,8 +86,8 @@ fn announced_key(
         .ok_or("the announced AUTH_KEY does not fit the algorithm")
 }
 
-/// The Rekey SA of a GSA_INBAND_REKEY, if it has one. Who signs its messages, and how, stays as it is with `current`:
-/// neither GCAUTH nor AUTH_KEY has a place there (RFC 9838 §5).
+/// Builds the Rekey SA from a GSA_INBAND_REKEY, if it has one. The signing key and algorithm are
+/// inherited from `current`, because in-band rekeys cannot carry GCAUTH or AUTH_KEY (RFC 9838 §5).
 pub(super) fn inband_rekey_sa(
     now: Instant,
     current: Option<&RekeySa>,
@@ -109,7 +110,7 @@ pub(super) fn inband_rekey_sa(
     Ok(Some(sa))
 }
 
-/// The public key in an AUTH_KEY, if the algorithm can be used with it.
+/// Parses an AUTH_KEY. Returns `None` if it is invalid or does not match the signature algorithm.
 fn fitting_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
     PublicKey::from_spki(auth_key)
         .ok()
@@ -121,7 +122,7 @@ fn expiry(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
     Some(now + Duration::from_secs(seconds.into()).min(LONGEST_LIFE))
 }
 
-/// Reads and validates a message that came over `sa`.
+/// Parses and validates a GSA_REKEY received on `sa`.
 pub(super) fn read(
     now: Instant,
     sa: &RekeySa,
@@ -176,7 +177,7 @@ pub(super) fn read(
     Ok(content)
 }
 
-/// What a GSA_REKEY may not contain (RFC 9838 §2.4.1, §4.4.2.1.1, §5).
+/// Rejects policy and keys that are not allowed in a GSA_REKEY (RFC 9838 §2.4.1, §4.4.2.1.1, §5).
 fn check_rules(
     sa: &RekeySa,
     gsa: &GroupSecurityAssociation,
@@ -189,7 +190,7 @@ fn check_rules(
     }
     match (gsa.rekey(), keys.rekey()) {
         (None, None) => {}
-        // The policy in force may be repeated (RFC 9838 §2.4.1).
+        // The active Rekey SA's policy may be resent without a key (RFC 9838 §2.4.1).
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
             if policy.spi != bag.spi || policy.spi == sa.spi {

@@ -1,72 +1,74 @@
-//! Why a GSA_REKEY message was not accepted.
+//! Errors from GSA_REKEY processing.
 
 use crate::wire::{ParseError, RekeySpi};
 
-/// A refused GSA_REKEY message, by cause.
+/// The reason a GSA_REKEY message was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RekeyError {
-    /// The header is not one of a GSA_REKEY message, or its length is not the datagram's.
+    /// The header is not a GSA_REKEY header, or its Length field does not match the datagram.
     #[error("not a GSA_REKEY message")]
     Header,
-    /// The octets cannot be parsed. Nothing proves who sent them.
+    /// The message cannot be parsed. Its sender is not authenticated.
     #[error("malformed message")]
     Malformed(#[source] ParseError),
     /// No Rekey SA has this SPI.
     #[error("unknown Rekey SA")]
     UnknownSpi {
-        /// Whether the key server had announced it as a successor: then a rekey was lost, and registering again
-        /// (rate-limited: the datagram is not authentic) is advised.
+        /// Whether the key server announced this SPI for a future Rekey SA. If so, a rekey was lost
+        /// and the member should register again. Rate-limit that registration, because the datagram
+        /// is unauthenticated.
         announced: bool,
     },
-    /// The Message ID is not above the last accepted one.
+    /// The Message ID is not greater than the last accepted Message ID.
     #[error("replayed: Message ID {message_id}, {expected} or more expected")]
     Replayed {
-        /// Found.
+        /// The received Message ID.
         message_id: u32,
-        /// The lowest that would be accepted.
+        /// The lowest acceptable Message ID.
         expected: u32,
     },
-    /// The message is authentic and new, and older than any that a key server still sends: somebody held it back, or our
-    /// time is wrong. A copy of it is judged again.
+    /// The message is authentic and not a replay, but is older than the key server's retransmission
+    /// period. Either an attacker delayed it or the local pseudotime is wrong. A retransmission is
+    /// evaluated again.
     #[error(
         "too old: made at pseudotime {made_ms} ms, ours is {ours_ms} ms, and {allowed_ms} ms may lie between"
     )]
     TooOld {
-        /// The group's pseudotime when it was made.
+        /// The group's pseudotime when the message was created.
         made_ms: u64,
-        /// The receiver's own.
+        /// The receiver's current pseudotime.
         ours_ms: u64,
-        /// How far the first may be behind the second.
+        /// The maximum allowed age of the message.
         allowed_ms: u64,
     },
-    /// A fragment that is not wanted: duplicate, out of range, or from a superseded cut.
+    /// The fragment is a duplicate, is out of range, or was superseded by refragmentation.
     #[error("unwanted fragment")]
     Fragment,
     /// The ICV does not verify.
     #[error("integrity check failed")]
     Integrity,
-    /// The signature is missing, uses another algorithm, or does not verify.
+    /// The signature is missing, uses the wrong algorithm, or does not verify.
     #[error("signature not valid: {0}")]
     Signature(&'static str),
-    /// The message is authentic but cannot be parsed, for example because it has a critical payload that we do not know. Its
-    /// Message ID counts as used.
+    /// The message is authentic but cannot be parsed, for example because of an unknown critical
+    /// payload. Its Message ID is consumed.
     #[error("authentic, but not readable: {0}")]
     Unreadable(ParseError),
-    /// The message is authentic but breaks a rule of its contents. Its Message ID counts as used.
+    /// The message is authentic but its contents are invalid. Its Message ID is consumed.
     #[error("content not acceptable: {0}")]
     Content(&'static str),
-    /// The message is authentic but none of its keys for the new Rekey SA is for us: we were excluded from the
-    /// group. Its Message ID counts as used.
+    /// The message is authentic, but this member cannot unwrap the new Rekey SA's key because it
+    /// was excluded from the group. The Message ID is consumed.
     #[error("excluded from Rekey SA {0:?}")]
     Excluded(RekeySpi),
-    /// A registration's policy, keys and AUTH_KEY do not fit together.
+    /// A registration's policy, keys and AUTH_KEY are inconsistent.
     #[error("the registration's Rekey SA cannot be used: {0}")]
     Setup(&'static str),
 }
 
 impl RekeyError {
     crate::labels! {
-        /// A fixed word for metrics.
+        /// Returns the metric label value for this error.
         label {
             Self::Header => "header",
             Self::Malformed(_) => "malformed",

@@ -1,10 +1,12 @@
-//! Rekeys of which fragments are missing, or forged (RFC 7383 §2.6).
+//! Reassembly of GSA_REKEY fragments that tolerates forged fragments (RFC 7383 §2.6).
 //!
-//! Every member has the key that protects fragments; only the signature over the whole message tells the key server's from
-//! those of another member. One that is about to be evicted must not keep a rekey from being put together by a fragment that
-//! it sent before. So a message that is cut into another number of fragments is collected apart, and of two different
-//! fragments with one number the later one counts, also when the message did not verify with the earlier one: every copy of
-//! the true message sets right what was forged before it.
+//! Every member has the key that protects fragments, so only the signature over the whole message
+//! identifies the key server. A member that is about to be evicted must not be able to block
+//! reassembly by sending a forged fragment first.
+//!
+//! Fragments with different Total Fragments are therefore reassembled separately. A later fragment
+//! replaces an earlier one with the same number, even after a failed signature check. Each
+//! retransmission of the genuine rekey thus overwrites earlier forgeries.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,40 +18,45 @@ use crate::wire::payload::Chain;
 
 use super::RekeyError;
 
-/// Messages collected at a time. A key server sends one after the other; two may overlap on the way.
+/// Maximum number of rekeys being reassembled at once. A key server sends rekeys sequentially, but
+/// they may overlap in transit.
 pub(super) const MOST_SETS: usize = 4;
 
-/// A message whose ICVs verified: inner chain, flags octet of its SK header, digests of its datagrams.
+/// A decrypted rekey with valid ICVs: the payload chain, the SK header's flags byte, and the hashes
+/// of its datagrams.
 pub(super) type Opening = (Chain, u8, Vec<[u8; 32]>);
 
-/// The incomplete messages of one Rekey SA.
+/// The partially reassembled messages of one Rekey SA.
 #[derive(Default)]
 pub(super) struct Incomplete {
-    /// The one that grew last is the last.
+    /// Fragment sets, ordered from least to most recently updated.
     sets: Vec<Set>,
 }
 
-/// One message, incomplete or not verified.
+/// The fragments of a message that is incomplete or whose signature has not verified.
 struct Set {
     message_id: u32,
-    /// Number of fragments it is cut into.
+    /// The message's Total Fragments value.
     total: u16,
     reassembly: Reassembly,
-    /// Of its datagrams, by fragment number.
+    /// SHA-256 hashes of the received datagrams, by fragment number.
     digests: BTreeMap<u16, [u8; 32]>,
 }
 
 impl Set {
-    /// Whether the fragment with this digest is here and can bring nothing new. To a whole message that did not verify it can:
-    /// the key that signed it may have been announced since.
+    /// Returns whether this fragment is already stored and can be ignored. Always `false` for a
+    /// complete message that failed verification, because its signing key may have been announced
+    /// since.
     fn has(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
 }
 
 impl Incomplete {
-    /// Takes in a fragment with the digest of its datagram. Answers the message whenever nothing of it is missing, and keeps
-    /// it until [`Self::forget_until`]: when it does not verify, any of its fragments may be forged.
+    /// Stores a fragment and the hash of its datagram, and returns the message if it is complete.
+    ///
+    /// The fragments are kept until [`Self::discard_through`], so that forged fragments can be
+    /// replaced if the signature does not verify.
     pub(super) fn collect(
         &mut self,
         now: Instant,
@@ -69,7 +76,7 @@ impl Incomplete {
         if copy || !Reassembly::default().wants(message_id, position) {
             return Err(RekeyError::Fragment);
         }
-        // Nothing is kept, and nothing makes way, for a fragment that does not verify.
+        // Verify the ICV first, so that an invalid fragment is not stored and evicts nothing.
         let part = Part::open(message_id, fragment, key).map_err(|_| RekeyError::Integrity)?;
         let mut set = match known {
             Some(index) => self.sets.remove(index),
@@ -90,11 +97,11 @@ impl Incomplete {
         Ok(opening)
     }
 
-    /// Keeps a message that just grew. The one that did not for the longest time makes way: the fragments of a true message
-    /// follow each other closely.
+    /// Stores an updated fragment set. If the buffer is full, evicts the least recently updated
+    /// set, because the fragments of a genuine rekey arrive close together.
     fn keep(&mut self, set: Set) {
         if set.reassembly.deadline().is_none() {
-            return; // It was longer than any message.
+            return; // The set exceeded the size limit.
         }
         if self.sets.len() >= MOST_SETS {
             self.sets.remove(0);
@@ -102,12 +109,12 @@ impl Incomplete {
         self.sets.push(set);
     }
 
-    /// Forgets messages up to this Message ID: a later one is not accepted any more.
+    /// Discards messages up to and including `message_id`, which can no longer be accepted.
     pub(super) fn forget_until(&mut self, message_id: u32) {
         self.sets.retain(|set| set.message_id > message_id);
     }
 
-    /// Forgets messages whose time is over.
+    /// Discards messages whose reassembly has timed out.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         for set in &mut self.sets {
             set.reassembly.handle_timeout(now);
@@ -115,13 +122,13 @@ impl Incomplete {
         self.sets.retain(|set| set.reassembly.deadline().is_some());
     }
 
-    /// When the next message is to be forgotten.
+    /// Returns the earliest reassembly deadline.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let sets = self.sets.iter();
         sets.filter_map(|set| set.reassembly.deadline()).min()
     }
 
-    /// Messages, and octets held for them.
+    /// Returns the number of buffered messages and their total size in bytes.
     #[cfg(test)]
     pub(super) fn size(&self) -> (usize, usize) {
         let octets = self.sets.iter().map(|set| set.reassembly.octets());

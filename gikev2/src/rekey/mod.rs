@@ -1,9 +1,9 @@
-//! GSA_REKEY (RFC 9838 §2.4.1): the one-way messages that bring new policy and keys to a whole group.
+//! GSA_REKEY (RFC 9838 §2.4.1): one-way messages that deliver new policy and keys to a whole group.
 //!
-//! * [`sender`] builds the final datagrams of a message; the key server commits them before it sends them,
-//! * [`receiver`] is a member's side: authenticate, then change state, never the other way round,
-//! * [`acknowledgement`] is our private answer of a member (exchange 240),
-//! * [`time`] is our private request for the group's pseudotime, and the registration check (exchange 241),
+//! * [`sender`] builds the final datagrams, which the key server commits before sending,
+//! * [`receiver`] is the member's side, which authenticates a message before changing any state,
+//! * [`acknowledgement`] is the member's rekey acknowledgement (private exchange 240),
+//! * [`time`] is the pseudotime query and the registration check (private exchange 241),
 //! * [`key_tree`] is the key server's logical key hierarchy (RFC 9838 §3.2, Appendix A).
 
 pub mod acknowledgement;
@@ -20,15 +20,16 @@ pub mod time;
 pub use error::RekeyError;
 pub use proven::ProvenError;
 
-/// Message ID, and GDOI sequence number, of the message that ends a Rekey SA after a cold start of the key servers.
+/// Message ID (and GDOI sequence number) of the message that deletes a Rekey SA after a cold start
+/// of the key servers.
 ///
-/// Their stored counter may come from an old snapshot, so any ordinary Message ID may have been used already. This one is
-/// reserved, and its message always says the same: register again.
+/// The stored counter may come from an old snapshot, so any ordinary Message ID may already have
+/// been used. This ID is reserved for a message that always instructs members to register again.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
-/// Longest time between two registration checks of a member.
+/// Maximum interval between a member's registration checks.
 pub const REGISTRATION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Time from a cold start of the key servers until senders switch to the new traffic keys. A member that misses the reset
-/// message needs one registration check and one registration before then.
+/// Time from a cold start of the key servers until senders switch to the new traffic keys. A member
+/// that misses the reset message needs one registration check and one registration before then.
 pub const RESET_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);

@@ -1,6 +1,8 @@
-//! Short messages of our own between a member and the key servers: an IKE header and one notification, whose data ends
-//! with a MAC over header and data. Its key was derived at registration and is known to that member and the key servers
-//! only.
+//! MAC-authenticated private messages between a member and the key servers.
+//!
+//! A message is an IKE header and one notification, whose data ends with a MAC over the header and
+//! the preceding data. The MAC key is derived at registration and known only to that member and the
+//! key servers.
 
 use crate::Secret;
 use crate::crypto::prf::Prf;
@@ -13,15 +15,15 @@ use crate::wire::{
     ProtocolId, RekeySpi, WriteError,
 };
 
-/// Octets of the notification in front of its data.
+/// Length in bytes of the fixed Notify fields that precede the data.
 const NOTIFY_FIXED: usize = 4;
 
-/// Octets of a message with `content` octets of notification data in front of the MAC.
+/// Returns the length of a message with `content_len` bytes of notification data before the MAC.
 pub(super) const fn length(content: usize) -> usize {
     HEADER_LENGTH + PAYLOAD_HEADER_LENGTH + NOTIFY_FIXED + content + ACKNOWLEDGEMENT_MAC_LENGTH
 }
 
-/// What kind of message it is.
+/// The exchange type, flags and notification type that identify a private message.
 #[derive(Clone, Copy)]
 pub(super) struct Kind {
     pub(super) exchange: ExchangeType,
@@ -29,7 +31,7 @@ pub(super) struct Kind {
     pub(super) notify: NotifyType,
 }
 
-/// A message as received. It proves nothing before [`Proven::verify`].
+/// A parsed private message. Unauthenticated until [`MacMessage::verify`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Proven<const LENGTH: usize> {
     pub(super) spi: RekeySpi,
@@ -39,18 +41,18 @@ pub(super) struct Proven<const LENGTH: usize> {
     mac: [u8; ACKNOWLEDGEMENT_MAC_LENGTH],
 }
 
-/// Why such a message could not be read.
+/// An error parsing a MAC-authenticated private message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProvenError {
-    /// The octets cannot be parsed.
+    /// The message cannot be parsed.
     #[error("malformed message")]
     Malformed(#[from] ParseError),
-    /// It parses, but is something else.
+    /// The message is well-formed but not of the expected kind.
     #[error("another kind of message")]
     AnotherKind,
 }
 
-/// The octets of a message, without non-ESP marker.
+/// Encodes a message and its MAC, without the non-ESP marker.
 pub(super) fn build(
     kind: Kind,
     spi: RekeySpi,
@@ -74,10 +76,11 @@ pub(super) fn build(
 }
 
 impl<const LENGTH: usize> Proven<LENGTH> {
-    /// Reads a message of `kind` (without non-ESP marker).
+    /// Parses a message of the given `kind`, without the non-ESP marker.
     pub(super) fn parse(kind: Kind, message: &[u8]) -> Result<Self, ProvenError> {
         let other = ProvenError::AnotherKind;
-        // Every datagram is tried, and the header tells nearly all of them apart.
+        // This parser runs on every datagram, so check the header first to reject most other
+        // messages cheaply.
         let header = Header::parse(message)?;
         if header.exchange != kind.exchange
             || header.flags.is_response() != kind.flags.is_response()
@@ -105,7 +108,7 @@ impl<const LENGTH: usize> Proven<LENGTH> {
         })
     }
 
-    /// Whether it was made with `key`.
+    /// Returns whether the MAC is valid under `key`.
     pub(super) fn verify(&self, key: &Secret) -> bool {
         Prf::HmacSha256.verify(key.as_bytes(), &[&self.header, &self.content], &self.mac)
     }

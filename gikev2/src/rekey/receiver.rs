@@ -1,4 +1,4 @@
-//! The Rekey SAs of a group as a member holds them: how they come in force, succeed each other, and end.
+//! A member's Rekey SAs for one group: installation, replacement and expiry.
 
 mod gsa_rekey;
 
@@ -17,45 +17,46 @@ use super::{content, time};
 
 pub use gsa_rekey::{Accepted, Received};
 
-/// Rekey SAs held at a time: the one in force, its successor, and those just replaced.
+/// Maximum number of Rekey SAs kept at once: the active SA, its successor and recently replaced
+/// SAs.
 const MOST_REKEY_SAS: usize = 4;
 
-/// Announced successors remembered.
+/// Maximum number of announced future Rekey SA SPIs to store.
 const MOST_ANNOUNCED: usize = 16;
 
-/// How long after its end a Rekey SA still recognises copies of its last message, to acknowledge them again.
+/// How long a retired Rekey SA is kept to acknowledge retransmissions of its last message.
 const RECOGNITION: Duration = Duration::from_secs(60);
 
-/// The Rekey SAs of one group, as a member holds them.
+/// A member's GSA_REKEY receiver, which holds the Rekey SAs of one group.
 pub struct Receiver {
-    /// Oldest first.
+    /// The Rekey SAs, oldest first.
     sas: Vec<RekeySa>,
     working_key_path: WorkingKeyPath,
     acknowledgement: Option<(u64, Secret)>,
     announced: BTreeSet<RekeySpi>,
-    /// DTD as last announced.
+    /// The most recently announced Deactivation Time Delay (DTD).
     deactivation_delay: Duration,
-    /// What the key server's private-use numbers mean.
+    /// The interpretation of the key server's private-use numbers.
     private: PrivateUse,
     refused_policy: Option<GroupSecurityAssociation>,
 }
 
-/// How far the rekeys of a group have come, as a member knows it.
+/// A member's position in its group's sequence of rekeys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// The newest Rekey SA.
+    /// The SPI of the newest Rekey SA.
     spi: RekeySpi,
-    /// The lowest Message ID that it still takes; `None` once they are used up.
+    /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     next_message_id: Option<u32>,
 }
 
 impl Receiver {
-    /// The receiver of the group that `registration` joined; takes the working key path and a copy of the keys out
-    /// of it. `None` when the group has no Rekey SA.
+    /// Creates a receiver from `registration`, taking its Working Key Path and copying its keys.
+    /// Returns `None` if the group has no Rekey SA.
     ///
     /// # Errors
     ///
-    /// [`RekeyError::Setup`] when policy, keys and AUTH_KEY do not fit together.
+    /// [`RekeyError::Setup`] if the policy, keys and AUTH_KEY are inconsistent.
     pub fn from_registration(
         now: Instant,
         registration: &mut Registration,
@@ -77,13 +78,16 @@ impl Receiver {
         Ok(Some(receiver))
     }
 
-    /// The policy of the last [`RekeyError::Content`] or [`RekeyError::Excluded`], if the message had one. It is authentic: what it wants protected must
-    /// not leave unencrypted, although there is no key for it.
+    /// Takes the policy of the last message rejected with [`RekeyError::Content`] or
+    /// [`RekeyError::Excluded`], if any.
+    ///
+    /// The message was authentic, so traffic covered by this policy must not be sent unencrypted,
+    /// even though there is no key for it.
     pub fn take_refused_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.refused_policy.take()
     }
 
-    /// How far the rekeys have come; `None` without any Rekey SA.
+    /// Returns the current position in the rekey sequence, or `None` if there is no Rekey SA.
     pub fn position(&self) -> Option<Position> {
         self.sas.last().map(|sa| Position {
             spi: sa.spi,
@@ -91,12 +95,14 @@ impl Receiver {
         })
     }
 
-    /// Whether more arrived here than `registration` knows of: a message of its Rekey SA, or a successor of that.
+    /// Returns whether this receiver has a later rekey or a newer Rekey SA than `registration`.
     ///
-    /// When [`Self::position`] has changed since the registration was asked for, a rekey has overtaken the answer, which a
-    /// key server repeats as it was. Who took it over would use keys that are deleted, and drop those that follow: register
-    /// again instead. When it has not changed, the key servers went back, as to a backup, and count from there: begin again
-    /// by [`Self::from_registration`].
+    /// If [`Self::position`] has changed since the registration request, a rekey overtook the
+    /// response, which the key server retransmits unchanged. Applying that response would restore
+    /// deleted keys and drop newer ones, so the caller must register again.
+    ///
+    /// If the position has not changed, the key servers were rolled back, for example to a backup.
+    /// The caller must then start over with [`Self::from_registration`].
     pub fn is_ahead_of(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey() else {
             return false;
@@ -109,12 +115,14 @@ impl Receiver {
         })
     }
 
-    /// Takes over a newer registration of the same group; ask [`Self::is_ahead_of`] first. A Rekey SA that is already known
-    /// keeps the Message ID it has reached: a registration that raced with a rekey cannot turn it back (RFC 9838 §2.4.1.4).
+    /// Applies a newer registration for the same group. Check [`Self::is_ahead_of`] first.
+    ///
+    /// A known Rekey SA keeps its current Message ID, so a registration that raced with a rekey
+    /// cannot roll it back (RFC 9838 §2.4.1.4).
     ///
     /// # Errors
     ///
-    /// [`RekeyError::Setup`]; the receiver is unchanged.
+    /// [`RekeyError::Setup`]. The receiver is left unchanged.
     pub fn handle_registration(
         &mut self,
         now: Instant,
@@ -127,12 +135,13 @@ impl Receiver {
         Ok(())
     }
 
-    /// Takes over the Rekey SA part of a GSA_INBAND_REKEY, which the IKE SA has authenticated: a new Rekey SA, whose
-    /// messages the same AUTH_KEY verifies, and deletions. Answers the new Rekey SA.
+    /// Applies the Rekey SA additions and deletions of a GSA_INBAND_REKEY that the IKE SA has
+    /// authenticated. A new Rekey SA inherits the current AUTH_KEY. Returns the new SA's SPI, if
+    /// any.
     ///
     /// # Errors
     ///
-    /// [`RekeyError::Setup`]; the receiver is unchanged.
+    /// [`RekeyError::Setup`]. The receiver is left unchanged.
     pub fn handle_inband(
         &mut self,
         now: Instant,
@@ -164,7 +173,7 @@ impl Receiver {
         self.install(now, sa);
     }
 
-    /// Puts a new Rekey SA in force; the others retire after the deactivation delay.
+    /// Activates a new Rekey SA and retires the older SAs after the deactivation delay.
     fn install(&mut self, now: Instant, sa: RekeySa) {
         let retires = now + self.deactivation_delay;
         for old in &mut self.sas {
@@ -189,13 +198,13 @@ impl Receiver {
         let stated = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
         self.deactivation_delay = match stated {
             Some(seconds) => Duration::from_secs(seconds.into()),
-            // A delay that is not stated is none (RFC 9838 §4.4.3.1.1).
+            // An absent deactivation delay means zero (RFC 9838 §4.4.3.1.1).
             None if self.private == PrivateUse::Foreign => Duration::ZERO,
             None => self.deactivation_delay,
         };
     }
 
-    /// Deleted Rekey SAs take no new messages.
+    /// Retires the deleted Rekey SAs so that they accept no new messages.
     fn retire(&mut self, now: Instant, deletes: &Deletes, named: &[RekeySpi]) {
         for sa in &mut self.sas {
             if deletes.excluded || named.contains(&sa.spi) {
@@ -204,7 +213,8 @@ impl Receiver {
         }
     }
 
-    /// Whether an IKE message (without non-ESP marker) names one of our Rekey SAs; for routing among groups.
+    /// Returns whether an IKE message (without the non-ESP marker) has the SPI of a known or
+    /// announced Rekey SA. Used to dispatch messages to groups.
     pub fn owns(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
             let spi = header.rekey_spi();
@@ -212,8 +222,9 @@ impl Receiver {
         })
     }
 
-    /// The question what the group's pseudotime is, without non-ESP marker; `nonce` is random, and `estimate_ms` what we take
-    /// it for. `None` when the key servers would not know who asks.
+    /// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, and
+    /// `estimate_ms` is the local pseudotime estimate. Returns `None` without a registration ID or
+    /// Rekey SA.
     pub fn ask_pseudotime(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::ask(
@@ -226,27 +237,29 @@ impl Receiver {
         .ok()
     }
 
-    /// Builds a registration check, without non-ESP marker; `nonce` is random. Returns `None` without a Rekey SA, and for
-    /// third-party key servers.
+    /// Builds a registration check, without non-ESP marker; `nonce` is random. Returns `None`
+    /// without a Rekey SA, and for third-party key servers.
     pub fn check_registration(&self, nonce: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         let sa = self.in_force()?;
         time::check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
     }
 
-    /// Parses `message` (without non-ESP marker) as the response to the registration check with `nonce`.
+    /// Parses `message` (without non-ESP marker) as the response to the registration check with
+    /// `nonce`.
     pub fn read_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::read_check_response(message, *registration_id, nonce, key)
     }
 
-    /// The pseudotime in milliseconds, when `message` (without non-ESP marker) is the answer to the question with `nonce`.
+    /// Returns the pseudotime in milliseconds if `message` (without the non-ESP marker) is the
+    /// response to the query with `nonce`.
     pub fn read_pseudotime(&self, nonce: u64, message: &[u8]) -> Option<u64> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
         time::read_answer(message, *registration_id, nonce, key)
     }
 
-    /// Forgets Rekey SAs whose lifetime or deactivation delay is over, and incomplete fragment sets.
+    /// Removes expired and retired Rekey SAs, and fragment sets that have timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.sas.retain(|sa| forgotten(sa) > now);
         for sa in &mut self.sas {
@@ -254,7 +267,7 @@ impl Receiver {
         }
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let sas = || self.sas.iter();
         let ends = sas().map(|sa| (forgotten(sa), "end of a Rekey SA"));
@@ -262,13 +275,13 @@ impl Receiver {
         ends.chain(fragments).min()
     }
 
-    /// When the newest Rekey SA in force ends; the member must have registered again by then. `None` when no Rekey
-    /// SA takes new messages any more.
+    /// Returns the expiry time of the newest active Rekey SA, by which the member must have
+    /// registered again. Returns `None` if no Rekey SA is active.
     pub fn expires(&self) -> Option<Instant> {
         self.in_force().map(|sa| sa.expires)
     }
 
-    /// The newest Rekey SA in force.
+    /// Returns the SPI of the newest active Rekey SA.
     pub fn current(&self) -> Option<RekeySpi> {
         self.in_force().map(|sa| sa.spi)
     }
@@ -278,7 +291,7 @@ impl Receiver {
     }
 }
 
-/// When nothing of a Rekey SA is needed any more.
+/// Returns the time at which a Rekey SA can be removed.
 fn forgotten(sa: &RekeySa) -> Instant {
     match sa.retires {
         Some(retires) => sa.expires.min(retires + RECOGNITION),

@@ -1,4 +1,5 @@
-//! One Rekey SA as a member holds it: what arrives is authenticated here, before anybody looks at what it says.
+//! A member's state for one Rekey SA. Incoming messages are authenticated here before their
+//! contents are parsed.
 
 use std::time::{Duration, Instant};
 
@@ -13,47 +14,49 @@ use crate::wire::{Header, Message, Protected, RekeySpi};
 use super::RekeyError;
 use super::incomplete::{Incomplete, Opening};
 
-/// Pause between two acknowledgements of the same message.
+/// Minimum interval between acknowledgements of the same message.
 const ACKNOWLEDGEMENT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A Rekey SA.
+/// A Rekey SA with its keys, anti-replay state and reassembly buffer.
 pub(super) struct RekeySa {
     pub(super) spi: RekeySpi,
     pub(super) keys: RekeySaKeys,
     /// DER AlgorithmIdentifier that every AUTH payload must carry.
     pub(super) algorithm_identifier: Vec<u8>,
     pub(super) auth_key: PublicKey,
-    /// The key that is going to take its place: its signatures are good already.
+    /// The announced successor of `auth_key`. Its signatures are already accepted.
     pub(super) next_auth_key: Option<PublicKey>,
-    /// The lowest Message ID that is still acceptable; `None` once the space is used up.
+    /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     pub(super) next_message_id: Option<u32>,
-    /// End of the lifetime.
+    /// The time at which the SA expires.
     pub(super) expires: Instant,
-    /// From when on it takes no new messages, because a successor is in force; copies of the last one are still
-    /// recognised.
+    /// The time from which this replaced or deleted SA rejects new messages. Retransmissions of its
+    /// last message are still recognized.
     pub(super) retires: Option<Instant>,
     last: Option<Last>,
     incomplete: Incomplete,
 }
 
-/// The last authentic message, by which its copies are recognised.
+/// A record of the last authentic message, used to recognize retransmissions.
 struct Last {
     message_id: u32,
-    /// Of its datagrams.
+    /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
-    /// When it was acknowledged last; `None` when it was not applied, so that nobody takes us for up to date.
+    /// The time of the latest acknowledgement. `None` if the message was not applied, so that the
+    /// member does not report itself as up to date.
     acknowledged: Option<Instant>,
 }
 
-/// A message that proved to come from the key server.
+/// A rekey with a valid signature from the key server.
 pub(super) struct Authentic {
     pub(super) message_id: u32,
     pub(super) chain: Chain,
-    /// Whether it is the first that the announced key signed, which is the Rekey SA's own from here on.
+    /// Whether this is the first message signed by the announced next key, which now becomes the
+    /// SA's `auth_key`.
     pub(super) new_signer: bool,
 }
 
-/// What became of a datagram.
+/// The result of authenticating a GSA_REKEY datagram.
 pub(super) enum Step {
     Authentic(Authentic),
     Incomplete,
@@ -83,7 +86,7 @@ impl RekeySa {
         }
     }
 
-    /// Takes over what an earlier view of the same Rekey SA has seen, so that nothing can be replayed.
+    /// Carries over the anti-replay state from an earlier instance of the same Rekey SA.
     pub(super) fn continue_from(&mut self, earlier: Self) {
         self.next_message_id = match (self.next_message_id, earlier.next_message_id) {
             (Some(ours), Some(theirs)) => Some(ours.max(theirs)),
@@ -92,20 +95,23 @@ impl RekeySa {
         self.last = earlier.last;
     }
 
-    /// The last authentic message was applied and is being acknowledged: its copies are acknowledged too from here on.
+    /// Marks the last authentic message as applied and acknowledged, so that its retransmissions
+    /// are acknowledged too.
     pub(super) fn acknowledge_last(&mut self, now: Instant) {
         if let Some(last) = &mut self.last {
             last.acknowledged = Some(now);
         }
     }
 
-    /// The last authentic message, which has this Message ID, is not accepted after all: a copy of it is judged again.
+    /// Rolls back the acceptance of the last message, `message_id`, so that a retransmission is
+    /// evaluated again.
     pub(super) fn take_back(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
         self.last = None;
     }
 
-    /// Steps 3 to 6 of the receiver's pipeline: cheap replay check, ICV, signature, and only then the Message ID.
+    /// Authenticates a datagram with a cheap replay check, then the ICV, then the signature. The
+    /// Message ID only advances once all three pass.
     pub(super) fn authenticate(
         &mut self,
         now: Instant,
@@ -165,7 +171,7 @@ impl RekeySa {
         }))
     }
 
-    /// Verifies the ICV and puts fragments together.
+    /// Verifies the ICV, decrypts the message and reassembles fragments.
     fn open(
         &mut self,
         now: Instant,
@@ -187,13 +193,13 @@ impl RekeySa {
         }
     }
 
-    /// Verifies the one AUTH payload over the whole, unfragmented message (RFC 9838 §2.4.1.1). Answers whether the
-    /// announced key made it and not the present one.
+    /// Verifies the AUTH signature over the reassembled message (RFC 9838 §2.4.1.1). Returns `true`
+    /// if it was signed by the announced next key, and `false` for the current key.
     fn verify(&self, header: &Header, flags: u8, chain: &Chain) -> Result<bool, RekeyError> {
         let unsigned = || RekeyError::Signature("no AUTH payload with a digital signature");
         let range = chain.signature_range().map_err(RekeyError::Malformed)?;
         let range = range.ok_or_else(unsigned)?;
-        // In front of the signature value: ASN.1 Length and AlgorithmIdentifier.
+        // The ASN.1 Length and AlgorithmIdentifier fields precede the signature value.
         let identifier = &self.algorithm_identifier;
         let announced = chain.octets.get(..range.start).unwrap_or_default();
         let length = u8::try_from(identifier.len()).unwrap_or(u8::MAX);
@@ -222,12 +228,12 @@ impl RekeySa {
         }
     }
 
-    /// Forgets incomplete messages whose time is over.
+    /// Discards incomplete messages whose reassembly has timed out.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         self.incomplete.handle_timeout(now);
     }
 
-    /// When the next incomplete message is to be forgotten.
+    /// Returns the earliest reassembly deadline.
     pub(super) fn reassembly_deadline(&self) -> Option<Instant> {
         self.incomplete.deadline()
     }

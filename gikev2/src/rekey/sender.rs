@@ -1,11 +1,13 @@
 //! Builds the final datagrams of a GSA_REKEY message (RFC 9838 §2.4.1).
 //!
-//! The same input gives the same octets with Ed25519; RSA-PSS draws a salt. A key server therefore builds once,
-//! commits the octets and sends exactly those, however often and from wherever: one Message ID of a Rekey SA never
-//! has two contents, and its IV (Message ID ‖ fragment number) is never used for two plaintexts.
+//! The output is deterministic with Ed25519, but RSA-PSS uses a random salt. A rekey is therefore
+//! built once and committed, and every key server retransmits exactly those bytes. This ensures
+//! that a Message ID never has two contents, and that its IV (Message ID ‖ fragment number) is
+//! never used for two plaintexts.
 //!
-//! The reset message ([`RESET_MESSAGE_ID`]) is the exception: key servers that are restored twice from one snapshot build it
-//! twice, possibly with different signatures. Its IV is therefore derived from its plaintext.
+//! The reset message ([`RESET_MESSAGE_ID`]) is the exception: key servers that are restored twice
+//! from one snapshot build it twice, possibly with different signatures. Its IV is therefore
+//! derived from its plaintext.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;
@@ -23,54 +25,56 @@ use crate::wire::{
     MemberKeyBag, Notify, Payload, PayloadType, RekeySpi, Spi, WrappedKey, WriteError,
 };
 
-/// Most octets of one datagram: what UDP over IPv4 carries, without the non-ESP marker.
+/// Maximum message size in bytes: the largest UDP payload over IPv4, minus the non-ESP marker.
 const LONGEST_DATAGRAM: usize = 65_535 - 20 - 8 - 4;
 
-/// What a GSA_REKEY message says.
+/// The contents of a GSA_REKEY message.
 pub struct RekeyMessage<'a> {
-    /// The Rekey SA it is sent over.
+    /// The SPI of the Rekey SA that carries the message.
     pub spi: RekeySpi,
-    /// Its number: zero for the first message of a Rekey SA, then one more each.
+    /// The Message ID, which starts at zero for each Rekey SA and increments by one.
     pub message_id: u32,
-    /// New policy; `None` in a message that only deletes.
+    /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<&'a GroupSecurityAssociation>,
     /// Keys of the SAs in `gsa`, and tree keys.
     pub keys: KeyUpdate<'a>,
     /// SAs to delete.
     pub deletes: &'a [Delete],
-    /// Notifications.
+    /// The Notify payloads to include.
     pub notifies: &'a [Notify],
 }
 
 /// Keys in a GSA_REKEY message.
 #[derive(Default)]
 pub struct KeyUpdate<'a> {
-    /// Keying material of each data SA; wrapped here with GSK_w of the Rekey SA that carries the message.
+    /// Keying material of each data SA. It will be wrapped with GSK_w of the Rekey SA that carries
+    /// the message.
     pub data: Vec<(Spi, &'a Secret)>,
     /// The key of a new Rekey SA.
     pub rekey: Option<(RekeySpi, NewRekeyKey<'a>)>,
     /// New tree keys, already wrapped.
     pub wrap_keys: Vec<WrappedKey>,
-    /// The key that verifies the signatures of the messages after this one, when it changes: DER
-    /// SubjectPublicKeyInfo.
+    /// A new public key (DER SubjectPublicKeyInfo) for verifying subsequent rekeys, if the signing
+    /// key changes.
     pub auth_key: Option<&'a [u8]>,
 }
 
-/// How a new Rekey SA's key reaches the members.
+/// The key of a new Rekey SA, either unwrapped or wrapped for the key tree.
 pub enum NewRekeyKey<'a> {
-    /// Keying material for all holders of the current Rekey SA; wrapped here with its GSK_w.
+    /// Keying material for all current members. It will be wrapped with GSK_w of the current Rekey
+    /// SA.
     Plain(&'a Secret),
-    /// Wrapped once for each part of the key tree that stays, because somebody is being excluded.
+    /// Keying material wrapped once for each remaining subtree, used when a member is excluded.
     Wrapped(Vec<WrappedKey>),
 }
 
-/// Why a message could not be built.
+/// An error building a GSA_REKEY message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// A payload does not fit its format, or the message its fragments.
+    /// A payload cannot be encoded, or the message needs too many fragments.
     #[error("the message cannot be written")]
     Write(#[from] WriteError),
-    /// The signature could not be made, or has another length than announced.
+    /// Signing failed, or the signature has an unexpected length.
     #[error("the message cannot be signed")]
     Sign,
     /// A key could not be wrapped.
@@ -78,15 +82,15 @@ pub enum BuildError {
     Wrap(#[from] WrapError),
 }
 
-/// Builds the datagrams of `message` under the keys of the Rekey SA that carries it.
-///
-/// `fragment_size` is the most octets of one datagram's payload; a longer message is cut (RFC 7383), which every
-/// member must have negotiated. With `None` the message is one datagram however long it is. The datagrams carry no
+/// Signs `message`, encrypts it with the Rekey SA's `keys`, and returns its datagrams without the
 /// non-ESP marker.
+///
+/// A message longer than `fragment_size` bytes is fragmented (RFC 7383), which every member must
+/// have negotiated. With `None`, the message is never fragmented.
 ///
 /// # Errors
 ///
-/// See [`BuildError`]; nothing is secret in it.
+/// [`BuildError`], which contains no secrets.
 pub fn build(
     message: &RekeyMessage<'_>,
     keys: &RekeySaKeys,
@@ -114,14 +118,14 @@ pub fn build(
     Ok(datagrams)
 }
 
-/// Derives an IV from `plaintext`. Its two highest bits are set, which keeps it apart from the IVs of ordinary messages: a key
-/// server replaces a Rekey SA at Message ID 2^31.
+/// Derives an IV from `plaintext`. The top two bits are set so that it cannot collide with an
+/// ordinary IV, because a key server replaces a Rekey SA at Message ID 2^31.
 fn synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62
 }
 
-/// GSA, KD, D, N and an AUTH with a signature of zeros.
+/// Builds the GSA, KD, Delete and Notify payloads, and an AUTH payload with a zeroed signature.
 fn payloads(
     message: &RekeyMessage<'_>,
     keys: &RekeySaKeys,
@@ -158,7 +162,8 @@ fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownloa
     download::key_download(default_key, rekey, update.data.iter().copied(), member)
 }
 
-/// Signs `A | P` with the signature value zeroed, and puts the signature in (RFC 9838 §2.4.1.1).
+/// Signs `A | P` with the signature field zeroed, then writes the signature into that field
+/// (RFC 9838 §2.4.1.1).
 fn sign(header: &Header, chain: &mut Chain, signer: &dyn Signer) -> Result<(), BuildError> {
     let range = chain
         .signature_range()

@@ -1,25 +1,28 @@
-//! What the group's pseudotime is: a member's question and the key server's answer, our private exchange 241.
+//! Pseudotime queries and registration checks (private exchange 241).
 //!
-//! A GSA_REKEY says what the pseudotime was when it was made, and every copy of it says the same. A member that has a later
-//! time cannot tell a late copy from a clock of its own that is fast. So it asks, and measures how long the answer took:
-//! whoever holds datagrams back can make it wrong by no more than that.
+//! A GSA_REKEY carries the pseudotime of its creation, and so do its retransmissions. A member with
+//! a later pseudotime cannot distinguish a delayed rekey from a fast local clock. It therefore
+//! queries the key server and measures the round-trip time, which bounds the error that an attacker
+//! can cause by delaying datagrams.
 //!
-//! Question and answer have one form and one length: an IKE header with the Rekey SA's SPI, and one notification with the
-//! registration's identifier, a random number that the answer repeats, the pseudotime in milliseconds, and a MAC with the
-//! acknowledgement key of the registration. A question says what the member takes the pseudotime for, zero when it does not
-//! say: a key server whose machine stood still learns of that by members that are ahead.
+//! Queries and responses have the same format and length: an IKE header with the Rekey SA's SPI,
+//! and one notification. The notification holds the registration ID, a nonce that the response
+//! echoes, the pseudotime in milliseconds, and a MAC under the registration's acknowledgement key.
+//! A query carries the member's estimate, or zero for none. Estimates that are ahead let a key
+//! server detect that its host was suspended.
 //!
-//! The same exchange is the registration check. Its header carries the member's next expected Message ID plus one, where a
-//! request for the time carries zero. A key server that does not know the registration, or knows that the member missed a
-//! rekey, responds with [`Question::register_again`]. It may have no key for the member, so that response is not
-//! authenticated. Only a host that saw the random number can forge it, and all it causes is a registration.
+//! A registration check uses the same exchange. Its header carries the member's next expected
+//! Message ID plus one, whereas a pseudotime query carries zero. If the registration is unknown or
+//! the member missed a rekey, the key server responds with [`TimeQuery::build_register_again`].
+//! That response is unauthenticated, because the key server may have no key for the member. Only a
+//! host that saw the nonce can forge it, and a forgery only causes a new registration.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
 use super::proven::{self, Kind, Proven, ProvenError};
 
-/// Octets of registration identifier, random number and pseudotime.
+/// Combined length in bytes of the registration ID, nonce and pseudotime.
 const CONTENT_LENGTH: usize = 24;
 
 const QUESTION: Kind = Kind {
@@ -33,7 +36,7 @@ const ANSWER: Kind = Kind {
     ..QUESTION
 };
 
-/// The key of the response that is not authenticated.
+/// Returns the all-zero MAC key used for the unauthenticated "register again" response.
 fn public_key() -> Secret {
     Secret::new(vec![0; 32])
 }
@@ -47,19 +50,20 @@ pub enum CheckResponse {
     RegisterAgain,
 }
 
-/// A question as received. It proves nothing before [`Question::verify`].
+/// A parsed pseudotime query or registration check. Unauthenticated until [`TimeQuery::verify`]
+/// succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
-    /// The registration that asks.
+    /// The registration ID of the querying member.
     pub registration_id: u64,
-    /// What the member takes the pseudotime for, in milliseconds; zero when it does not say.
+    /// The member's pseudotime estimate in milliseconds, or zero if not provided.
     pub estimate_ms: u64,
     nonce: u64,
     message: Proven<CONTENT_LENGTH>,
 }
 
-/// The question of a member, without non-ESP marker. `nonce` is random, `estimate_ms` what the member takes the pseudotime
-/// for, and `key` the acknowledgement key of the registration.
+/// Builds a pseudotime query, without the non-ESP marker. `nonce` must be random, `estimate_ms` is
+/// the member's pseudotime estimate, and `key` is the registration's acknowledgement key.
 pub(super) fn ask(
     spi: RekeySpi,
     registration_id: u64,
@@ -71,7 +75,8 @@ pub(super) fn ask(
     proven::build(QUESTION, spi, 0, &content, key)
 }
 
-/// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id` on the Rekey SA `spi`.
+/// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id`
+/// on the Rekey SA `spi`.
 pub(super) fn check(
     spi: RekeySpi,
     next_message_id: u32,
@@ -84,7 +89,8 @@ pub(super) fn check(
     proven::build(QUESTION, spi, marked, &content, key)
 }
 
-/// Parses the response to the registration check with `nonce`. Returns `None` for any other message.
+/// Parses the response to the registration check with `nonce`. Returns `None` for any other
+/// message.
 pub(super) fn read_check_response(
     message: &[u8],
     registration_id: u64,
@@ -98,11 +104,11 @@ pub(super) fn read_check_response(
     }
 }
 
-/// Reads a question (without non-ESP marker).
+/// Parses a pseudotime query or registration check, without the non-ESP marker.
 ///
 /// # Errors
 ///
-/// [`ProvenError`].
+/// [`MacMessageError`].
 pub fn parse(message: &[u8]) -> Result<Question, ProvenError> {
     let message = Proven::parse(QUESTION, message)?;
     let [registration_id, nonce, estimate_ms] = numbers(&message.content);
@@ -115,39 +121,40 @@ pub fn parse(message: &[u8]) -> Result<Question, ProvenError> {
 }
 
 impl Question {
-    /// Whether it was made with the acknowledgement key of its registration.
+    /// Returns whether the MAC is valid under `key`, the registration's acknowledgement key.
     #[must_use]
     pub fn verify(&self, key: &Secret) -> bool {
         self.message.verify(key)
     }
 
-    /// Returns the member's Rekey SA and the next Message ID that it expects, if this is a registration check.
+    /// Returns the member's Rekey SA and the next Message ID that it expects, if this is a
+    /// registration check.
     #[must_use]
     pub fn rekey_position(&self) -> Option<(RekeySpi, u32)> {
         Some((self.message.spi, self.message.message_id.checked_sub(1)?))
     }
 
-    /// Builds [`CheckResponse::RegisterAgain`], without non-ESP marker.
+    /// Builds [`CheckResponse::RegisterAgain`], without the non-ESP marker.
     ///
     /// # Errors
     ///
-    /// As [`Self::answer`].
+    /// See [`Self::build_response`].
     pub fn register_again(&self) -> Result<Vec<u8>, WriteError> {
         self.answer(0, &public_key())
     }
 
-    /// The answer, without non-ESP marker: it is `pseudotime_ms` now.
+    /// Builds a response that reports `pseudotime_ms`, without the non-ESP marker.
     ///
     /// # Errors
     ///
-    /// None that can happen; the writer's type says otherwise.
+    /// Never fails in practice. The `Result` comes from the encoder.
     pub fn answer(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
         let content = content(self.registration_id, self.nonce, pseudotime_ms);
         proven::build(ANSWER, self.message.spi, 0, &content, key)
     }
 }
 
-/// The pseudotime in an answer to the question with `nonce`; `None` for anything else.
+/// Returns the pseudotime if `message` is an authentic response to the query with `nonce`.
 pub(super) fn read_answer(
     message: &[u8],
     registration_id: u64,
@@ -223,7 +230,8 @@ mod tests {
         let asked = ask(SPI, 77, 5, 0, &key).expect("a message");
         let question = parse(&asked).expect("a question");
         let answer = question.answer(9, &key).expect("a message");
-        // Reserved bits of the payload header are the only octets nobody looks at.
+        // Skip byte 29, the payload header's reserved bits, which is the only byte that is not
+        // checked.
         for octet in (0..asked.len()).filter(|octet| *octet != 29) {
             for bit in 0..8 {
                 let mut forged = (asked.clone(), answer.clone());

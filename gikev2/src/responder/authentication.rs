@@ -1,6 +1,8 @@
-//! GSA_AUTH and childless IKE_AUTH: who is the peer, and our own proof (RFC 9838 §2.3.1, RFC 6023).
+//! Mutual authentication on the key server in GSA_AUTH and childless IKE_AUTH (RFC 9838 §2.3.1,
+//! RFC 6023).
 //!
-//! A peer that fails hears AUTHENTICATION_FAILED whatever was wrong, after the same work.
+//! Every failure produces the same AUTHENTICATION_FAILED response. An unknown identity takes as
+//! much work as a wrong key.
 
 use crate::exchange::authentication::{AuthenticationError, Proofs, Transcript};
 use crate::exchange::key_schedule::Role;
@@ -52,7 +54,8 @@ impl Responder {
         sa.deadline = turn.now + self.config.limits.childless_idle;
         let mut answer = proof;
         if request.security_association.is_some() || request.traffic_selectors {
-            // The peer wants a Child SA as well. There is none here; the IKE SA stands (RFC 7296 §1.2).
+            // The peer also requested a Child SA, which is not supported. Reject the Child SA but
+            // keep the IKE SA (RFC 7296 §1.2).
             answer.push(Payload::notification(NotifyType::NO_PROPOSAL_CHOSEN));
         }
         let ike_sa = IkeSaHandle(sa.serial);
@@ -64,7 +67,7 @@ impl Responder {
         self.answer(sa, arrival, header, &answer)
     }
 
-    /// Checks the peer's proof and makes ours: IDr, CERT, AUTH.
+    /// Verifies the peer's AUTH payload and returns the local IDr, CERT and AUTH payloads.
     fn authenticate(
         &self,
         sa: &mut IkeSa,
@@ -91,7 +94,8 @@ impl Responder {
                 let key = known.unwrap_or(&self.decoy);
                 let claimed = (identity, request.reserved);
                 let verified = proofs.verify_shared_key(Role::Initiator, claimed, key, mic);
-                // Only now: an unknown identity must cost as much as a wrong key.
+                // Reject an unknown identity only after verification, so that it takes as long as a
+                // wrong key.
                 let key = known.ok_or(AuthenticationError::UnknownIdentity)?;
                 verified?;
                 proofs.prove_shared_key(Role::Responder, own, key)

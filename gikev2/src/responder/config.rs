@@ -1,4 +1,4 @@
-//! How a key server's end is set up.
+//! Responder (key server) configuration.
 
 use std::time::Duration;
 
@@ -9,28 +9,34 @@ use crate::wire::Identification;
 
 /// Configuration of a [`super::Responder`].
 pub struct Config {
-    /// Who we are (IDr).
+    /// The local identity (IDr).
     pub identity: Identification,
-    /// Pre-shared keys of members; `None` refuses pre-shared key authentication.
+    /// The members' pre-shared keys. `None` disables pre-shared key authentication.
     pub pre_shared_keys: Option<Box<dyn PreSharedKeys>>,
-    /// Our certificate and the authorities whose members we accept; `None` refuses certificates.
+    /// The local certificate and the CAs trusted for members. `None` disables certificate
+    /// authentication.
     pub certificate: Option<CertificateCredentials>,
-    /// What may protect the IKE SA of a registration. Which of it a group accepts is the owner's decision.
+    /// The IKE SA proposals accepted for registrations. The caller checks whether a particular
+    /// group allows the negotiated proposal.
     pub proposals: Vec<IkeProposal>,
-    /// Whether a stock IKEv2 peer may authenticate by childless IKE_AUTH (RFC 6023), without a key wrap algorithm.
+    /// Whether a standard IKEv2 peer may authenticate with childless IKE_AUTH (RFC 6023), without a
+    /// key wrap algorithm.
     pub childless: bool,
-    /// Whether to answer a member that announces our private extensions ([`crate::wire::private`]) with ours.
+    /// Whether to enable the getvpn private extensions ([`crate::wire::private`]) for members that
+    /// announce them.
     pub private_extensions: bool,
-    /// Most octets of one IKE message when the peer can take fragments (RFC 7383). Excludes IP and UDP headers.
+    /// Maximum size in bytes of an IKE datagram if the peer supports fragmentation (RFC 7383).
+    /// Excludes IP and UDP headers.
     pub fragment_size: usize,
-    /// Caps and times.
+    /// Resource limits and timeouts.
     pub limits: Limits,
-    /// Repetition of our own requests.
+    /// The retransmission policy for requests sent by the key server.
     pub retransmission: RetransmissionPolicy,
 }
 
 impl Config {
-    /// A configuration with defaults for everything but the identity; it accepts nobody until keys are added.
+    /// Creates a default configuration for `identity`. All peers are rejected until credentials are
+    /// added.
     pub fn new(identity: Identification) -> Self {
         Self {
             identity,
@@ -45,7 +51,7 @@ impl Config {
         }
     }
 
-    /// Replaces identity, keys and certificate.
+    /// Replaces the identity, pre-shared keys and certificate.
     pub fn set_credentials(&mut self, credentials: Credentials) {
         let Credentials {
             identity,
@@ -58,65 +64,70 @@ impl Config {
     }
 }
 
-/// Who a key server is and how members prove who they are: what may be replaced while it runs.
+/// The key server's identity and credentials, which can be replaced at runtime.
 pub struct Credentials {
-    /// Who we are (IDr).
+    /// The local identity (IDr).
     pub identity: Identification,
-    /// Pre-shared keys of members; `None` refuses pre-shared key authentication.
+    /// The members' pre-shared keys. `None` disables pre-shared key authentication.
     pub pre_shared_keys: Option<Box<dyn PreSharedKeys>>,
-    /// Our certificate and the authorities whose members we accept; `None` refuses certificates.
+    /// The local certificate and the CAs trusted for members. `None` disables certificate
+    /// authentication.
     pub certificate: Option<CertificateCredentials>,
 }
 
-/// What the groups of a key server say about registrations: what may be replaced while it runs, too.
+/// Registration settings derived from the key server's groups, which can be replaced at runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admission {
-    /// As [`Config::proposals`].
+    /// The accepted IKE SA proposals. See [`Config::proposals`].
     pub proposals: Vec<IkeProposal>,
-    /// As [`Limits::registrations`].
+    /// The limit on concurrent registrations. See [`Limits::max_registrations`].
     pub registrations: usize,
-    /// As [`Limits::threshold_percent`].
+    /// The table usage at which new peers are rejected. See [`Limits::threshold_percent`].
     pub threshold_percent: u8,
 }
 
-/// Caps and times that keep a key server answering under load.
+/// Resource limits and timeouts that keep a key server responsive under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Most registrations under way, from the first message to the owner's answer.
+    /// Maximum number of concurrent registrations, counted from the first message until the
+    /// caller's decision.
     pub registrations: usize,
-    /// Share of `half_open` and of `ike_sas` at which newcomers are turned away.
+    /// Percentage of `max_half_open` and `max_ike_sas` at which new peers are rejected.
     pub threshold_percent: u8,
-    /// Half-open IKE SAs at which a cookie is demanded from everybody (RFC 7296 §2.6). It is half of `registrations` if that
-    /// is less.
+    /// Number of half-open IKE SAs at which all initiators must send a cookie (RFC 7296 §2.6).
+    /// Capped at half of `max_registrations`.
     pub cookie_threshold: usize,
-    /// Half-open IKE SAs of one source at which a cookie is demanded from it. A source is an IPv4 address or an IPv6 network of
-    /// 64 bits.
+    /// Number of half-open IKE SAs from one source at which that source must send a cookie. A
+    /// source is an IPv4 address or an IPv6 /64.
     pub cookie_threshold_per_source: usize,
-    /// Most half-open IKE SAs.
+    /// Maximum number of half-open IKE SAs.
     pub half_open: usize,
-    /// Most half-open IKE SAs of one source. All pods of a node may be one.
+    /// Maximum number of half-open IKE SAs per source. All pods on a node may share one source
+    /// address.
     pub half_open_per_source: usize,
     /// How long an IKE SA may stay half-open.
     pub half_open_lifetime: Duration,
-    /// How long a cookie secret is used for new cookies. The one before it is accepted as long again.
+    /// The cookie secret's rotation interval. The previous secret remains valid for one more
+    /// interval.
     pub cookie_secret_lifetime: Duration,
-    /// Most authenticated IKE SAs.
+    /// Maximum number of authenticated IKE SAs.
     pub ike_sas: usize,
-    /// Most authenticated IKE SAs of one identity; the next one takes the place of the oldest. A member of several groups has
-    /// one for each.
+    /// Maximum number of authenticated IKE SAs per identity. Beyond it, a new SA evicts the oldest.
+    /// A member uses one IKE SA per group.
     pub ike_sas_per_peer: usize,
-    /// How long an authenticated IKE SA may be idle before we delete it (RFC 9838 §2.3.3: the key server closes).
+    /// Idle time after which the key server deletes an authenticated IKE SA (RFC 9838 §2.3.3).
     pub idle_grace: Duration,
-    /// How long an IKE SA of a stock peer, authenticated by childless IKE_AUTH, may be idle.
+    /// Idle timeout for an IKE SA that a standard IKEv2 peer authenticated with childless IKE_AUTH.
     pub childless_idle: Duration,
-    /// How long the owner may take to answer a registration before the IKE SA is dropped.
+    /// Time that the caller has to accept or reject a registration before it fails with
+    /// REGISTRATION_FAILED.
     pub decision_time: Duration,
-    /// Most INVALID_IKE_SPI answers per second.
+    /// Maximum number of INVALID_IKE_SPI responses per second.
     pub invalid_ike_spi_per_second: u32,
 }
 
 impl Limits {
-    /// How many of `places` may be taken.
+    /// Returns `threshold_percent` percent of `capacity`.
     pub(super) fn share(&self, places: usize) -> usize {
         places.saturating_mul(usize::from(self.threshold_percent)) / 100
     }

@@ -1,10 +1,10 @@
-//! Why the responder refused something.
+//! Reasons for which the responder rejects a request.
 
 use crate::exchange::authentication::AuthenticationError;
 use crate::wire::{ExchangeType, ParseError};
 
-/// The reason of a [`super::Event::Rejected`]: a closed list, fit for an audit record or a metric label
-/// ([`RejectReason::label`]).
+/// The reason for a [`super::Event::Rejected`]. The set is fixed, so it can be used in audit
+/// records and metric labels ([`RejectReason::label`]).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
     /// The major version is not 2.
@@ -13,13 +13,13 @@ pub enum RejectReason {
     /// A message or its inner payload chain could not be parsed.
     #[error("malformed message")]
     Malformed(#[source] ParseError),
-    /// A payload the exchange needs is missing, or one it excludes is there.
+    /// A required payload is missing, or a forbidden payload is present.
     #[error("wrong set of payloads: {0}")]
     PayloadSet(&'static str),
     /// None of the proposals is acceptable.
     #[error("no proposal chosen")]
     NoProposalChosen,
-    /// The key exchange data are not valid for their method.
+    /// The KE payload is not valid for its key exchange method.
     #[error("invalid key exchange data")]
     KeyExchange,
     /// The table of half-open IKE SAs is full.
@@ -28,23 +28,23 @@ pub enum RejectReason {
     /// The table of established IKE SAs is full.
     #[error("too many IKE SAs")]
     IkeSaLimit,
-    /// As many registrations are under way as the groups allow.
+    /// The limit on concurrent registrations has been reached.
     #[error("too many registrations under way")]
     RegistrationLimit,
-    /// The exchange is not one the IKE SA's state allows.
+    /// The exchange is not allowed in the IKE SA's current state.
     #[error("exchange {0} is not allowed in this state")]
     State(ExchangeType),
-    /// The peer did not prove its identity.
+    /// The peer failed authentication.
     #[error("authentication failed")]
     Authentication(#[source] AuthenticationError),
-    /// The owner refused the registration.
+    /// The caller rejected the registration.
     #[error("registration refused")]
     Registration(super::Refusal),
 }
 
 impl RejectReason {
     crate::labels! {
-        /// A fixed word for metrics.
+        /// Returns the metric label value for this reason.
         label {
             Self::MajorVersion => "major_version",
             Self::Malformed(_) => "malformed",

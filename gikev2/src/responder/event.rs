@@ -1,4 +1,4 @@
-//! What the responder tells its owner, and what the owner answers.
+//! Events emitted by the responder, and the types that the caller uses to respond to them.
 
 use std::net::SocketAddr;
 
@@ -10,10 +10,12 @@ use crate::wire::{
     GroupSecurityAssociation, Identification, NotifyType, Proposal, RekeySpi, Spi, WrappedKey,
 };
 
-/// Most used up data SAs that are taken from one registration: no group has as many in use.
+/// Maximum number of nearly exhausted data SAs that one registration can report. No group has this
+/// many SAs in use.
 pub(super) const MOST_USED_TRAFFIC_KEYS: usize = 64;
 
-/// Names one unanswered registration request. It goes stale when the request is answered or its IKE SA ends.
+/// A handle to a pending registration request. It becomes stale once the response is sent or the
+/// IKE SA closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RegistrationHandle {
     pub(super) ike_sa: u64,
@@ -21,105 +23,109 @@ pub struct RegistrationHandle {
 }
 
 impl RegistrationHandle {
-    /// The IKE SA the request arrived on; the same for every request of that SA.
+    /// Returns the handle of the IKE SA on which the request arrived.
     pub fn ike_sa(self) -> IkeSaHandle {
         IkeSaHandle(self.ike_sa)
     }
 }
 
-/// Names one IKE SA of this responder.
+/// A handle to one of the responder's IKE SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IkeSaHandle(pub(super) u64);
 
-/// Something the owner of the responder has to know or decide.
+/// An event that the responder reports to its caller.
 #[derive(Debug)]
 pub enum Event {
-    /// An authenticated member asks to join a group. Answer with [`super::Responder::accept`] or
-    /// [`super::Responder::refuse`]; until then repetitions of the request are absorbed.
+    /// An authenticated member requests to join a group. Respond with [`super::Responder::accept`]
+    /// or [`super::Responder::reject`]. Until then, retransmissions of the request are ignored.
     Registration {
-        /// Names the request in the answer.
+        /// The handle used to accept or reject the request.
         handle: RegistrationHandle,
-        /// What is asked, by whom.
+        /// The member's identity and request parameters.
         request: Box<RegistrationRequest>,
     },
-    /// A member left the group, or found its policy unacceptable (RFC 9838 §2.3.2). It must be removed from the
-    /// group. The protocol's answer is already on its way.
+    /// A member left the group or rejected its policy (RFC 9838 §2.3.2). The caller must remove the
+    /// member from the group. The IKE response is already queued.
     Left {
         /// The IKE SA the member used.
         ike_sa: IkeSaHandle,
-        /// Who leaves.
+        /// The member's identity.
         identity: Identification,
-        /// Which group.
+        /// The group that the member left.
         group: Identification,
-        /// NO_PROPOSAL_CHOSEN: the policy cannot be used; REGISTRATION_FAILED: any other reason.
+        /// NO_PROPOSAL_CHOSEN if the member cannot use the policy, and REGISTRATION_FAILED
+        /// otherwise.
         reason: NotifyType,
-        /// Where the member spoke from.
+        /// The member's source address.
         remote: SocketAddr,
     },
-    /// A stock IKEv2 peer authenticated by childless IKE_AUTH (RFC 6023). It is in no group.
+    /// A standard IKEv2 peer authenticated with childless IKE_AUTH (RFC 6023), without joining a
+    /// group.
     Authenticated {
         /// The new IKE SA.
         ike_sa: IkeSaHandle,
-        /// Who it is.
+        /// The peer's authenticated identity.
         identity: Identification,
-        /// Where it speaks from.
+        /// The peer's source address.
         remote: SocketAddr,
     },
-    /// The member has confirmed the last [`super::Responder::rekey_inband`].
+    /// The member acknowledged the last [`super::Responder::rekey_inband`].
     InbandRekeyed {
-        /// Its IKE SA.
+        /// The member's IKE SA.
         ike_sa: IkeSaHandle,
-        /// Who it is.
+        /// The member's identity.
         identity: Identification,
     },
-    /// An authenticated IKE SA is gone: deleted by either side, or given up.
+    /// An authenticated IKE SA was deleted by either side, or timed out.
     Closed {
-        /// Which one.
+        /// The closed IKE SA.
         ike_sa: IkeSaHandle,
-        /// Whose it was.
+        /// The peer's identity.
         identity: Identification,
     },
-    /// Something was refused; for the audit trail.
+    /// A request was rejected. Intended for the audit log.
     Rejected {
-        /// Where it came from. Not proven for anything before authentication.
+        /// The request's source address, which may be spoofed before authentication.
         remote: SocketAddr,
-        /// The identity that was claimed, when the message got that far.
+        /// The identity that the peer claimed, if known.
         identity: Option<Identification>,
-        /// Why.
+        /// The reason for the rejection.
         reason: RejectReason,
     },
 }
 
-/// A member's wish to join a group, after its identity was proven.
+/// An authenticated member's request to join a group.
 pub struct RegistrationRequest {
-    /// The proven identity.
+    /// The member's authenticated identity.
     pub identity: Identification,
-    /// The certificate it was proven with; `None` with a pre-shared key.
+    /// The member's certificate, or `None` for pre-shared key authentication.
     pub certificate: Option<PeerCertificate>,
-    /// The group asked for (IDg).
+    /// The requested group (IDg).
     pub group: Identification,
     /// GM Supported Transforms (SAg, RFC 9838 §4.3), if sent.
     pub capabilities: Option<Vec<Proposal>>,
-    /// The number of Sender-IDs in GROUP_SENDER: `None` when the member will only receive. Zero and one both mean
-    /// one.
+    /// The number of Sender-IDs requested in GROUP_SENDER, or `None` for a receive-only member. A
+    /// request for zero counts as one.
     pub sender_ids: Option<u32>,
-    /// What protects the IKE SA this came over. A group that does not accept it must refuse.
+    /// The IKE SA's algorithms. The caller must reject the request if the group does not allow
+    /// them.
     pub proposal: IkeProposal,
-    /// Our address and port.
+    /// The local address and port.
     pub local: SocketAddr,
-    /// The member's address and port, proven by the exchanges so far.
+    /// The member's address and port, confirmed by the preceding round trips.
     pub remote: SocketAddr,
     /// Whether NAT detection found the member behind a NAT.
     pub behind_nat: bool,
     /// Whether IKE fragmentation was negotiated.
     pub fragmentation: bool,
-    /// Whether the member understands our private attributes. Another one is told nothing by them.
+    /// Whether the member supports the getvpn private attributes. If not, they are omitted from its
+    /// policy.
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
     pub acknowledges: bool,
-    /// Data SAs with which the member sealed nearly as much as the policy allows; at most 64.
+    /// Up to 64 data SAs on which the member is close to the policy's usage limit.
     pub used_traffic_keys: Vec<Spi>,
-    /// Key of this registration's acknowledgements.
+    /// The key that authenticates this registration's rekey acknowledgements.
     pub acknowledgement_key: Secret,
     /// `true` for GSA_AUTH, `false` for a later GSA_REGISTRATION on the same IKE SA.
     pub initial: bool,
@@ -142,25 +148,27 @@ impl std::fmt::Debug for RegistrationRequest {
     }
 }
 
-/// What a member gets when it is admitted.
+/// The policy and keys sent to an accepted member.
 pub struct Grant {
-    /// Policy: Rekey SA, data SAs, group-wide policy.
+    /// The Rekey SA, data SA and group-wide policies.
     pub gsa: GroupSecurityAssociation,
     /// Keys for every SA in `gsa`.
     pub keys: GrantKeys,
-    /// Identifier of this registration, repeated in the member's acknowledgements. It is sent only to a member that
-    /// can acknowledge.
+    /// The registration ID that the member includes in rekey acknowledgements. Only sent to members
+    /// that support acknowledgements.
     pub registration_id: u64,
 }
 
-/// Keys of a [`Grant`]. Plain ones are wrapped with the IKE SA's GSK_w before they leave.
+/// The keys of a [`Grant`]. Plaintext keys are wrapped with the IKE SA's GSK_w before they are
+/// sent.
 #[derive(Default)]
 pub struct GrantKeys {
     /// The Rekey SA's key, when `gsa` has a Rekey SA policy.
     pub rekey: Option<RekeyKeyGrant>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// Tree keys to be wrapped with GSK_w here: Key ID and key. With LKH, the member's leaf.
+    /// LKH keys to be wrapped with GSK_w, as (Key ID, key) pairs. In practice this is the member's
+    /// leaf key.
     pub plain_wrap_keys: Vec<(u32, Secret)>,
     /// Tree keys already wrapped by other tree keys.
     pub wrap_keys: Vec<WrappedKey>,
@@ -172,28 +180,28 @@ pub struct GrantKeys {
 
 /// The key of the Rekey SA in a [`Grant`].
 pub struct RekeyKeyGrant {
-    /// SPI of the Rekey SA policy it belongs to.
+    /// The SPI of the Rekey SA.
     pub spi: RekeySpi,
-    /// The key itself.
+    /// The Rekey SA's keying material.
     pub key: RekeyKey,
 }
 
-/// How a Rekey SA's key reaches a member at registration.
+/// The Rekey SA's key for a registration, either unwrapped or wrapped with an LKH key.
 pub enum RekeyKey {
     /// Keying material GSK_e ‖ GSK_w, to be wrapped with the IKE SA's GSK_w.
     Plain(Secret),
-    /// Already wrapped with a tree key the member gets in the same message (RFC 9838 Appendix A).
+    /// Keying material wrapped with an LKH key that is sent in the same message (RFC 9838 Appendix
+    /// A).
     Wrapped(WrappedKey),
 }
 
-/// An answer that could not be given.
+/// An error responding to a registration request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
-    /// The request was answered already, or its IKE SA is gone.
+    /// The response has already been sent, or the IKE SA no longer exists.
     #[error("the registration request is no longer open")]
     Stale,
-    /// The grant cannot be written: the key wrap or a payload refused it. The member was told
-    /// REGISTRATION_FAILED instead.
+    /// Key wrapping or payload encoding failed. The member was sent REGISTRATION_FAILED instead.
     #[error("the grant cannot be encoded")]
     Encoding,
 }

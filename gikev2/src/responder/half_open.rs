@@ -1,4 +1,5 @@
-//! Counts IKE SAs whose peer has not proven anything yet, so that they cannot crowd out the others. GDOI counts its own so, too.
+//! Tracks half-open IKE SAs, so that unauthenticated peers cannot starve legitimate members. Also
+//! used for GDOI.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -6,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// How long a peer may take to go on before another one of its source takes its place.
+/// Minimum age of a half-open IKE SA before a newer SA from the same source may evict it.
 const TIME_TO_GO_ON: Duration = Duration::from_secs(2);
 
-/// The half-open IKE SAs, by source: an IPv4 address or an IPv6 network of 64 bits. Within a source they are in order of creation,
-/// since their names grow with time, and have the time of it.
+/// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
+/// SA identifiers increase over time, so each source's SAs are sorted oldest first.
 pub struct HalfOpen<Name = u64> {
     by_source: BTreeMap<IpAddr, BTreeMap<Name, Instant>>,
     total: usize,
@@ -25,18 +26,19 @@ impl<Name> Default for HalfOpen<Name> {
     }
 }
 
-/// Whether there is room for one more.
+/// The result of checking whether another half-open IKE SA can be admitted.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Room<Name = u64> {
-    /// Yes.
+    /// A slot is available.
     Free,
-    /// Yes, when this older one makes way.
+    /// A slot is available if this older SA is evicted.
     Evict(Name),
-    /// No.
+    /// No slot is available.
     Full,
 }
 
-/// What counts as one source: an IPv4 address, or an IPv6 network of 64 bits, since who has one address of it has them all.
+/// Returns the source that `address` counts towards: the IPv4 address itself, or the IPv6 /64,
+/// because a host can use every address in its /64.
 fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
@@ -45,7 +47,7 @@ fn source_of(address: IpAddr) -> IpAddr {
 }
 
 impl<Name: Ord + Copy> HalfOpen<Name> {
-    /// How many there are.
+    /// Returns the total number of half-open IKE SAs.
     pub fn total(&self) -> usize {
         self.total
     }
@@ -56,15 +58,16 @@ impl<Name: Ord + Copy> HalfOpen<Name> {
             .map_or(0, BTreeMap::len)
     }
 
-    /// Whether a source must show a cookie before we keep state for it. Half of the registrations that may be under way are
-    /// out of reach for whoever forges addresses, and nobody makes way for a forged one.
+    /// Returns whether `source` must send a cookie before any state is allocated for it. Spoofed
+    /// requests can thus occupy at most half of the registration slots and never evict an SA.
     pub(super) fn wants_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let most = limits.share(limits.half_open).min(limits.registrations / 2);
         self.total >= limits.cookie_threshold.min(most)
             || self.of(source) >= limits.cookie_threshold_per_source
     }
 
-    /// The oldest of another source that has more than `most`.
+    /// Returns the oldest SA of a source, other than `source`, that has more than `limit` half-open
+    /// SAs.
     pub(super) fn oldest_beyond(&self, most: usize, source: IpAddr) -> Option<Name> {
         let own = source_of(source);
         let (_, sas) = self
@@ -74,8 +77,9 @@ impl<Name: Ord + Copy> HalfOpen<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// The oldest of the busiest other source, with its time, if that source has at least twice as many as `source` would have
-    /// with one more. Of sources that are much alike none pushes out the others.
+    /// Returns the oldest SA of the busiest other source, with its creation time. That source must
+    /// have at least twice as many SAs as `source` would after adding one, so that similarly loaded
+    /// sources do not evict each other.
     fn oldest_of_busiest(&self, source: IpAddr) -> Option<(Name, Instant)> {
         let (own, most) = (source_of(source), 2 * (self.of(source) + 1));
         let others = self.by_source.iter().filter(|(other, _)| **other != own);
@@ -84,17 +88,21 @@ impl<Name: Ord + Copy> HalfOpen<Name> {
         (busiest.len() >= most).then_some((*oldest, *since))
     }
 
-    /// As [`Self::oldest_of_busiest`], if its peer has had its time to go on.
+    /// Returns the [`Self::eviction_candidate`] if its grace period has expired.
     pub(super) fn idle_of_busiest(&self, now: Instant, source: IpAddr) -> Option<Name> {
         self.oldest_of_busiest(source)
             .filter(|(_, since)| now >= *since + TIME_TO_GO_ON)
             .map(|(oldest, _)| oldest)
     }
 
-    /// Whether `source` may have one more. A source at its own limit loses its oldest instead of being refused, since honest
-    /// members can share one address with an attacker. That one has had its time, or a crowd of honest members behind one
-    /// address would push itself out. When all places are taken, the busiest source makes room for others: a few addresses
-    /// cannot keep everybody out.
+    /// Checks whether `source` may open another half-open IKE SA.
+    ///
+    /// A source at its limit has its oldest SA evicted instead of being rejected, because
+    /// legitimate members may share an address with an attacker. That SA must be past its grace
+    /// period, so that many members behind one address do not evict each other.
+    ///
+    /// If the table is full, an SA of the busiest source is evicted, so that a few addresses cannot
+    /// lock out all others.
     pub fn room(
         &self,
         now: Instant,
@@ -118,7 +126,7 @@ impl<Name: Ord + Copy> HalfOpen<Name> {
         }
     }
 
-    /// Counts an IKE SA that begins at `now`.
+    /// Adds a half-open IKE SA created at `now`.
     pub fn insert(&mut self, now: Instant, source: IpAddr, name: Name) {
         let sas = self.by_source.entry(source_of(source)).or_default();
         if sas.insert(name, now).is_none() {
@@ -126,7 +134,7 @@ impl<Name: Ord + Copy> HalfOpen<Name> {
         }
     }
 
-    /// Stops counting an IKE SA.
+    /// Removes an IKE SA from the table.
     pub fn remove(&mut self, source: IpAddr, name: Name) {
         let source = source_of(source);
         let Some(sas) = self.by_source.get_mut(&source) else {

@@ -1,4 +1,4 @@
-//! Tests with inband rekeys that verify and break a rule: a member must not use them.
+//! Tests that a member rejects in-band rekeys that are authentic but invalid.
 
 use crate::Secret;
 use crate::initiator;
@@ -15,7 +15,8 @@ use super::hostile_key_server::{Hostile, SPI, data_policy, gsa};
 const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
 
 impl Hostile {
-    /// Sends a GSA_INBAND_REKEY with these payloads; the event at the member, which must have answered with nothing.
+    /// Sends a GSA_INBAND_REKEY with `payloads`, asserts that the response is empty, and returns
+    /// the member's event.
     fn inband(&mut self, payloads: &[Payload]) -> Option<initiator::Event> {
         let (_, datagrams) = self
             .sa()
@@ -36,7 +37,7 @@ impl Hostile {
     }
 }
 
-/// A GSA with a Rekey SA in front.
+/// Returns a GSA whose first policy is a Rekey SA.
 fn with_rekey_sa() -> GroupSecurityAssociation {
     let any = TrafficSelector::addresses(AddressRange::ANY_V4);
     let mut gsa = gsa();
@@ -64,7 +65,7 @@ fn rekey_policy(gsa: &mut GroupSecurityAssociation) -> &mut RekeySaPolicy {
     }
 }
 
-/// What one case changes: policy, keys, and what else is in the message.
+/// A test case's modification of the policy, keys and additional payloads.
 type Change = fn(&mut GroupSecurityAssociation, &mut KeyDownload, &mut Vec<Payload>);
 
 fn member_bag(bag: MemberKeyBag) -> KeyBag {
@@ -150,7 +151,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             },
         ),
         ("the Rekey SA's key cannot be unwrapped", |_, keys, _| {
-            // Wrapped with a key of a tree, as if this were multicast.
+            // Reference an LKH key as the wrapping key, as a multicast rekey would.
             first_key(keys).sa_keys[0].kwk_id = 7;
         }),
         ("a data SA's key cannot be unwrapped", |_, keys, _| {
@@ -212,7 +213,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             "neither policy nor deletion"
         ))
     ));
-    // Nothing of that hurt the IKE SA, and without it the message is taken.
+    // The IKE SA survived the invalid rekeys, and the unmodified message is accepted.
     match hostile.inband(&half) {
         Some(initiator::Event::Rekeyed(rekey)) => {
             assert!(rekey.data == [(SPI, Secret::new(vec![5; 36]))]);

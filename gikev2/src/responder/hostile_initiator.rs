@@ -1,4 +1,5 @@
-//! Tests with an initiator that has good keys and bad manners: messages that verify and still must not work.
+//! Tests that the responder rejects invalid messages from a malicious initiator that holds valid
+//! keys.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -53,7 +54,8 @@ struct Hostile {
 }
 
 impl Hostile {
-    /// Past IKE_SA_INIT, with a plain key exchange: authentication comes next.
+    /// Creates an initiator that has completed a non-hybrid IKE_SA_INIT and is ready to
+    /// authenticate.
     fn new() -> Self {
         let (now, mut entropy) = (Instant::now(), Counter(0));
         let mut config = Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
@@ -105,7 +107,7 @@ impl Hostile {
         }
     }
 
-    /// Sends a chain that verifies and returns what the key server answers inside its own protection.
+    /// Sends `chain` in a correctly encrypted request and returns the decrypted response, if any.
     fn say(&mut self, exchange: ExchangeType, message_id: u32, chain: &Chain) -> Option<Payloads> {
         let header = header(self.responder_spi, exchange, message_id);
         let datagrams = self.schedule.seal(&header, chain, None).expect("short");
@@ -122,7 +124,7 @@ impl Hostile {
         self.answer(exchange, message_id)
     }
 
-    /// What the key server answers inside its own protection, if it does.
+    /// Returns the key server's decrypted response, if any.
     fn answer(&mut self, exchange: ExchangeType, message_id: u32) -> Option<Payloads> {
         let answer = self.responder.poll_transmit()?.payload;
         let message = Message::parse(&answer).expect("parses");
@@ -213,14 +215,14 @@ fn exchanges_out_of_order_are_dropped_although_they_verify() {
         );
     }
     assert!(hostile.responder.poll_event().is_none());
-    // Nothing of that left a trace: the right exchange with the same number goes on.
+    // The dropped requests changed no state, so GSA_AUTH with the same Message ID is accepted.
     let message = chain(&hostile.gsa_auth(1));
     assert!(
         hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none(),
         "the owner decides first"
     );
     assert!(hostile.asked());
-    // While the owner decides nothing else is taken, and afterwards nobody authenticates again.
+    // Further requests are dropped while the registration awaits the caller's decision.
     let leave = chain(&[
         group,
         Payload::Notify(Notify::empty(NotifyType::REGISTRATION_FAILED)),
@@ -333,7 +335,7 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
         method: AuthenticationMethod::RSA_DIGITAL_SIGNATURE,
         data: vec![0; 256],
     };
-    // ECDSA as RFC 4754 has it.
+    // The ECDSA authentication methods of RFC 4754.
     let [p256, p384, p521] = [9, 10, 11].map(|method| Authentication::Other {
         method: AuthenticationMethod(method),
         data: vec![0; 64],

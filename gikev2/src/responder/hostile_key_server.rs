@@ -1,4 +1,4 @@
-//! Tests with a key server that has good keys and bad manners: what it says verifies, and a member must not use it.
+//! Tests that a member rejects invalid messages from a malicious key server that holds valid keys.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -43,13 +43,13 @@ impl PreSharedKeys for One {
     }
 }
 
-/// A key server in the hands of a test, and its member.
+/// A test-controlled key server connected to one member.
 pub(super) struct Hostile {
     pub(super) now: Instant,
     responder: Responder,
     pub(super) member: Initiator,
     entropy: Counter,
-    /// What the member sent inside its protection, by exchange.
+    /// The member's decrypted messages, with their exchange types.
     pub(super) said: Vec<(ExchangeType, Payloads)>,
 }
 
@@ -101,7 +101,7 @@ impl Hostile {
             .expect("the one IKE SA")
     }
 
-    /// Carries datagrams until both ends are quiet.
+    /// Delivers datagrams in both directions until neither side has any to send.
     pub(super) fn carry(&mut self) {
         loop {
             let mut quiet = true;
@@ -132,7 +132,7 @@ impl Hostile {
             .handle_datagram(self.now, 0, remote(), local(), datagram, &mut self.entropy);
     }
 
-    /// Notes what a datagram of the member says inside its protection.
+    /// Decrypts and records a datagram sent by the member.
     fn listen(&mut self, datagram: &[u8]) {
         let message = Message::parse(datagram).expect("parses");
         if message.protected.is_none() {
@@ -166,7 +166,7 @@ impl Hostile {
         self.member.poll_event()
     }
 
-    /// A member of a group with one data SA.
+    /// Creates a key server whose member is registered with a group that has one data SA.
     pub(super) fn registered() -> Self {
         let mut hostile = Self::new(|_| {});
         let handle = hostile.asked();
@@ -222,7 +222,7 @@ fn a_member_joins_no_group_in_transport_mode_and_says_so() {
         hostile.said.clear();
         let event = hostile.accept(handle, grant());
         if !transport {
-            // Nobody said anything of a mode: tunnel mode.
+            // Without USE_TRANSPORT_MODE, the SAs default to tunnel mode.
             assert!(matches!(event, Some(initiator::Event::Registered(_))));
             assert!(hostile.said.is_empty());
             continue;
@@ -269,7 +269,8 @@ fn keys_of_a_group_without_a_rekey_sa_may_live_until_they_are_deleted() {
     }
 }
 
-/// Every private attribute we know, and one of ours in a form that is not ours.
+/// Returns a GSA with getvpn private attributes, plus attributes that reuse getvpn type numbers in
+/// a different format.
 fn with_private_values() -> GroupSecurityAssociation {
     let mut gsa = gsa();
     let policy = data_policy(&mut gsa);
@@ -302,7 +303,8 @@ fn to_a_key_server_without_the_vendor_id_nothing_private_is_said_and_nothing_is_
     assert_eq!(*exchange, ExchangeType::GSA_AUTH);
     assert!(request.notifies.iter().all(|it| it.notify_type.0 < 40960));
     assert!(request.has_notify(NotifyType::GROUP_SENDER));
-    // It means something else by our numbers, and says it to everybody.
+    // Simulate a third-party key server that uses the same private-use numbers for other purposes
+    // and sends them to every member.
     hostile.sa().peer.ours = true;
     if let super::ike_sa::State::Deciding(deciding) = &mut hostile.sa().state {
         deciding.acknowledges = true;

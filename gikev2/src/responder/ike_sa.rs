@@ -1,4 +1,4 @@
-//! One IKE SA of a key server: its state, its window, the answer it keeps for repetitions.
+//! The key server's per-IKE-SA data: state, Message ID window and cached response.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,34 +20,34 @@ use crate::wire::{
 
 use super::Config;
 
-/// Where an IKE SA stands. Each state allows one set of next requests; everything else is dropped without a trace.
+/// The state of an IKE SA. Requests that the current state does not allow are dropped silently.
 pub(super) enum State {
-    /// IKE_SA_INIT is done; an additional key exchange comes next.
+    /// IKE_SA_INIT is complete. Waiting for the additional key exchange.
     KeyExchange(KeyExchangeMethod),
-    /// Keys are agreed; the peer proves itself next.
+    /// The keys are established. Waiting for the peer to authenticate.
     Authentication,
-    /// The peer is authenticated and its registration lies with the owner.
+    /// The peer is authenticated. Waiting for the caller to accept or reject its registration.
     Deciding(Box<Deciding>),
     /// Authenticated and idle.
     Established,
-    /// We asked the peer to delete the IKE SA.
+    /// A Delete request was sent to the peer.
     Closing,
-    /// Over; only repetitions of the last request are still answered.
+    /// The IKE SA is closed, and only responds to retransmissions of the last request.
     Over,
 }
 
-/// A registration that lies with the owner.
+/// A registration that is waiting for the caller's decision.
 pub(super) struct Deciding {
-    /// The request to answer: GSA_AUTH or GSA_REGISTRATION.
+    /// The header of the GSA_AUTH or GSA_REGISTRATION request.
     pub(super) request: Header,
-    /// Our proof of identity, which precedes the outcome in the answer to GSA_AUTH.
+    /// The IDr, CERT and AUTH payloads that start a GSA_AUTH response.
     pub(super) proof: Vec<Payload>,
-    /// Whether the registration identifier goes into the answer.
+    /// Whether the member acknowledges rekeys, and so needs the registration ID in the response.
     pub(super) acknowledges: bool,
 }
 
 impl State {
-    /// Whether a request of this exchange may come now.
+    /// Returns whether a request of type `exchange` is allowed in this state.
     pub(super) fn allows(&self, exchange: ExchangeType, key_wrap: bool, childless: bool) -> bool {
         match self {
             Self::KeyExchange(_) => exchange == ExchangeType::IKE_INTERMEDIATE,
@@ -66,33 +66,33 @@ impl State {
         }
     }
 
-    /// Whether the peer has not proven anything yet.
+    /// Returns whether the peer has yet to authenticate.
     pub(super) fn is_half_open(&self) -> bool {
         matches!(self, Self::KeyExchange(_) | Self::Authentication)
     }
 
-    /// Whether the peer waits to be registered.
+    /// Returns whether the peer's registration is still in progress.
     pub(super) fn is_under_way(&self) -> bool {
         self.is_half_open() || matches!(self, Self::Deciding(_))
     }
 }
 
-/// What IKE_SA_INIT told us about the peer.
+/// The peer's capabilities and NAT status, learned in IKE_SA_INIT.
 pub(super) struct Peer {
-    /// It can take fragments.
+    /// Whether the peer supports IKE fragmentation.
     pub(super) fragmentation: bool,
-    /// It has our private extensions.
+    /// Whether the peer supports the getvpn private extensions.
     pub(super) ours: bool,
-    /// Hashes of signatures it can verify.
+    /// The signature hash algorithms that the peer supports.
     pub(super) hashes: Vec<HashAlgorithmId>,
-    /// It is behind a NAT.
+    /// Whether the peer is behind a NAT.
     pub(super) behind_nat: bool,
-    /// There is a NAT somewhere between us.
+    /// Whether either endpoint is behind a NAT.
     pub(super) nat: bool,
 }
 
 impl Peer {
-    /// The GSA payload with what it may see of a policy.
+    /// Builds the GSA payload for this peer, omitting private attributes for third-party peers.
     pub(super) fn policy(&self, gsa: GroupSecurityAssociation) -> Payload {
         Payload::GroupSecurityAssociation(if self.ours {
             gsa
@@ -102,18 +102,19 @@ impl Peer {
     }
 }
 
-/// The last answer, for repetitions of its request.
+/// The last response sent, cached for retransmitted requests.
 struct Answered {
     message_id: u32,
     datagrams: Vec<Vec<u8>>,
-    /// The same, cut small; empty when it is short anyway.
+    /// The same response in minimum-size fragments, or empty if it is already small enough.
     small: Vec<Vec<u8>>,
-    /// When it was repeated last.
+    /// The time of the last retransmission.
     repeated: Option<Instant>,
 }
 
 impl Answered {
-    /// The datagrams once more, of at most `size` octets where there is a choice; none when they were repeated just now.
+    /// Returns the datagrams to retransmit, using the small fragments if the originals exceed
+    /// `size` bytes. Returns an empty list when rate-limited.
     fn repeat(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
             .repeated
@@ -131,20 +132,20 @@ impl Answered {
     }
 }
 
-/// Shortest pause between two repetitions of an answer.
+/// Minimum interval between retransmissions of a response.
 const REPETITION_PAUSE: Duration = Duration::from_millis(100);
 
-/// One IKE SA.
+/// An IKE SA on the key server.
 pub(super) struct IkeSa {
     pub(super) serial: u64,
     pub(super) initiator_spi: IkeSpi,
     pub(super) responder_spi: IkeSpi,
-    /// Source of the IKE_SA_INIT request, under which it is counted while half-open.
+    /// The source address of the IKE_SA_INIT request, used for the per-source half-open limit.
     pub(super) source: SocketAddr,
     pub(super) arrival: Arrival,
     pub(super) peer: Peer,
     pub(super) schedule: KeySchedule,
-    /// The IKE_SA_INIT messages, until authentication has used them.
+    /// The IKE_SA_INIT messages, cleared after authentication.
     pub(super) transcript: Transcript,
     pub(super) state: State,
     pub(super) identity: Option<Identification>,
@@ -152,15 +153,15 @@ pub(super) struct IkeSa {
     pub(super) window: ReceiveWindow,
     pub(super) reassembly: Reassembly,
     pub(super) own_requests: SendCounter,
-    /// Our own request that waits for its answer.
+    /// The key server's in-flight request, if any.
     pub(super) asked: Option<Asked>,
-    /// The IKE SA is to be deleted as soon as that answer is here.
+    /// Whether to delete the IKE SA once the in-flight request completes.
     pub(super) close_when_answered: bool,
-    /// When the present state ends.
+    /// The time at which the current state times out.
     pub(super) deadline: Instant,
-    /// Until when it stays up however idle it is, if the owner wants that.
+    /// The time until which the caller requested that the SA stay open, even if idle.
     kept_until: Option<Instant>,
-    /// The timer as entered in the responder's queue.
+    /// The deadline currently registered in the responder's timer queue.
     pub(super) timer: Option<Instant>,
     pub(super) fragment_size: usize,
     last_request: Option<(u32, [u8; 32])>,
@@ -168,7 +169,7 @@ pub(super) struct IkeSa {
 }
 
 impl IkeSa {
-    /// The IKE SA right after IKE_SA_INIT.
+    /// Creates an IKE SA that has just completed IKE_SA_INIT.
     pub(super) fn new(
         now: Instant,
         config: &Config,
@@ -212,18 +213,18 @@ impl IkeSa {
         }
     }
 
-    /// From now on it is idle: it ends at `end`, unless it is kept longer.
+    /// Sets the idle timeout to `deadline`, or to `keep_open_until` if that is later.
     pub(super) fn idle_until(&mut self, end: Instant) {
         self.deadline = self.kept_until.map_or(end, |kept| kept.max(end));
     }
 
-    /// Keeps it up until `end` at least, whatever happens over it.
+    /// Keeps the SA open until at least `deadline`, even if later exchanges reset the idle timeout.
     pub(super) fn keep_until(&mut self, end: Instant) {
         self.kept_until = self.kept_until.max(Some(end));
         self.deadline = self.deadline.max(end);
     }
 
-    /// Remembers the datagram by which repetitions of a request are recognised: the whole message, or fragment one.
+    /// Records the hash of an unfragmented request or first fragment, to recognize retransmissions.
     pub(super) fn remember_request(&mut self, message: &Message<'_>, datagram: &[u8]) {
         if protect::asks_for_answer(message) {
             self.last_request = Some((message.header.message_id, sha256(&[datagram])));
@@ -231,21 +232,21 @@ impl IkeSa {
         self.fit(message, datagram);
     }
 
-    /// From now on answers are no larger than the fragments of an authentic request: its sender may know that larger packets
-    /// do not get through.
+    /// Lowers the response fragment size to that of an authentic request, because the peer may know
+    /// that the path drops larger packets.
     fn fit(&mut self, message: &Message<'_>, datagram: &[u8]) {
         if let Some(size) = protect::size_asked_for(message, datagram) {
             self.fragment_size = self.fragment_size.min(size);
         }
     }
 
-    /// The cached answer, when `datagram` repeats the last request. Another copy than the one we know is believed
-    /// only if its ICV verifies.
+    /// Returns the cached response if `datagram` is a retransmission of the last request. A copy
+    /// that is not byte-identical must have a valid ICV.
     ///
-    /// Whoever recorded a request can send it again from any address, and answers are longer than requests: copies from
-    /// another address than the one the answer went to get nothing, and that one is not answered faster than a peer
-    /// repeats. A NAT makes no difference: whoever claims one could have the answer for an address that may join repeated
-    /// to one that may not.
+    /// An attacker can replay a request from any address, and responses are larger than requests.
+    /// To prevent amplification, retransmissions are rate-limited and only sent to the original IP
+    /// address. This also applies behind a NAT. Otherwise a peer could claim a NAT and have a
+    /// response for an authorized address resent to an unauthorized address.
     pub(super) fn repeated_answer(
         &mut self,
         now: Instant,
@@ -270,8 +271,8 @@ impl IkeSa {
         }
     }
 
-    /// What repeats the IKE_SA_INIT answer, when `datagram` repeats that request and nothing came after it. It is nothing when
-    /// the answer was repeated just now.
+    /// Returns the cached IKE_SA_INIT response if `datagram` retransmits that request and no later
+    /// request has arrived. The list is empty when rate-limited.
     pub(super) fn repeated_opening(
         &mut self,
         now: Instant,
@@ -295,7 +296,8 @@ impl IkeSa {
         }
     }
 
-    /// Seals the answer to a request and keeps it. The datagrams carry no marker.
+    /// Encrypts and caches the response to `request`. Returns its datagrams without the non-ESP
+    /// marker.
     pub(super) fn answer(
         &mut self,
         request: &Header,
@@ -311,7 +313,8 @@ impl IkeSa {
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
         let is_short = |datagram: &Vec<u8>| datagram.len() <= SMALLEST_FRAGMENT_SIZE;
         let small = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
-            // Sealed now: later there may be other keys, and the payloads are not kept.
+            // Encrypt the small fragments now, because the keys may change and the plaintext is not
+            // kept.
             self.schedule.seal_small(&header, &chain, &datagrams)
         } else {
             Vec::new()
@@ -325,7 +328,7 @@ impl IkeSa {
         Ok(datagrams)
     }
 
-    /// Seals a request of our own.
+    /// Encrypts a request to the peer and returns its Message ID and datagrams.
     pub(super) fn request(
         &mut self,
         exchange: ExchangeType,
@@ -339,15 +342,16 @@ impl IkeSa {
         Some((message_id, datagrams))
     }
 
-    /// Takes over the addresses of an authenticated, new request: always a changed port of the same address (the
-    /// move to 4500), another address only behind a NAT (RFC 7296 §2.23).
+    /// Updates the reply path from a new, authenticated request. A port change, such as the switch
+    /// to 4500, is always accepted. An address change is only accepted if a NAT was detected
+    /// (RFC 7296 §2.23).
     pub(super) fn follow(&mut self, arrival: Arrival) {
         if arrival.remote.ip() == self.arrival.remote.ip() || self.peer.nat {
             self.arrival = arrival;
         }
     }
 
-    /// When something is due, and why.
+    /// Returns the earliest of the state, retransmission and reassembly deadlines.
     pub(super) fn next_timeout(&self) -> Instant {
         let mut next = self.deadline;
         if let Some(asked) = &self.asked {

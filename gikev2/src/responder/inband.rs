@@ -1,4 +1,5 @@
-//! GSA_INBAND_REKEY (RFC 9838 §2.4.2): new keys over a member's own IKE SA, which it confirms with an empty answer.
+//! GSA_INBAND_REKEY (RFC 9838 §2.4.2): sends new keys over a member's IKE SA. The member
+//! acknowledges them with an empty response.
 
 use std::time::Instant;
 
@@ -14,43 +15,48 @@ use crate::wire::{
 use super::ike_sa::{IkeSa, State};
 use super::{Fate, IkeSaHandle, Responder, Turn};
 
-/// What one member is told over its IKE SA.
+/// The contents of an in-band rekey for one member.
 pub enum InbandRekey {
     /// New SAs.
     Keys {
-        /// Their policies, without any attribute of registrations or multicast rekeys (RFC 9838 §5).
+        /// The new SAs' policies, without attributes that are specific to registration or multicast
+        /// rekey (RFC 9838 §5).
         gsa: GroupSecurityAssociation,
-        /// Keying material of the Rekey SA, when `gsa` has one. Wrapped with the IKE SA's GSK_w here.
+        /// Keying material of the Rekey SA, if `gsa` has one. The responder wraps it with the IKE
+        /// SA's GSK_w.
         rekey: Option<(RekeySpi, Secret)>,
-        /// Keying material of each data SA. Wrapped with the IKE SA's GSK_w here.
+        /// Keying material of each data SA. The responder wraps it with the IKE SA's GSK_w.
         data: Vec<(Spi, Secret)>,
     },
     /// SAs to delete.
     Deletes(Vec<Delete>),
 }
 
-/// Why an inband rekey was not sent.
+/// An error sending an in-band rekey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InbandError {
-    /// The IKE SA is gone, belongs to no group member, or waits for something else.
+    /// The IKE SA no longer exists, does not belong to a group member, or is busy with another
+    /// exchange.
     #[error("the IKE SA cannot take an inband rekey now")]
     Unavailable,
-    /// Policy and keys break this rule, so no member would take them.
+    /// The policy or keys are invalid for the given reason, so members would reject them.
     #[error("the inband rekey breaks a rule: {0}")]
     Content(&'static str),
-    /// A payload does not fit its format.
+    /// A payload cannot be encoded.
     #[error("the inband rekey cannot be encoded")]
     Encoding,
 }
 
 impl Responder {
-    /// Sends new keys, or deletions, to the member at the other end of an IKE SA, over which it is registered to one
-    /// group only: the message does not name the group. [`super::Event::InbandRekeyed`] follows when the member has it,
-    /// [`super::Event::Closed`] when it does not answer.
+    /// Sends new keys or deletions to a member over its IKE SA. The message does not identify the
+    /// group, so the member must be registered with only one group on this SA.
+    ///
+    /// [`super::Event::InbandRekeyed`] is emitted when the member responds, or
+    /// [`super::Event::Closed`] on timeout.
     ///
     /// # Errors
     ///
-    /// [`InbandError`]; nothing was sent then.
+    /// [`InbandError`], in which case nothing was sent.
     pub fn rekey_inband(
         &mut self,
         now: Instant,
@@ -80,7 +86,7 @@ impl Responder {
     }
 }
 
-/// GSA and KD, or Deletes. What a member would refuse is not sent.
+/// Builds the GSA and KD payloads, or the Delete payloads. Fails if a member would reject them.
 fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError> {
     let (gsa, rekey, data) = match rekey {
         InbandRekey::Deletes(deletes) if deletes.is_empty() => {

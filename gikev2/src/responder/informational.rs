@@ -1,4 +1,4 @@
-//! INFORMATIONAL: liveness, and the peer's Delete of the IKE SA (RFC 7296 §1.4).
+//! INFORMATIONAL exchanges: liveness checks and deletion of the IKE SA by the peer (RFC 7296 §1.4).
 
 use crate::exchange::payloads::Payloads;
 use crate::wire::{Delete, Header, NotifyType};
@@ -16,7 +16,7 @@ impl Responder {
         request: &Payloads,
     ) -> Fate {
         let over = request.deletes.contains(&Delete::IkeSa)
-            // The peer found our own proof wanting.
+            // The peer rejected the key server's AUTH payload.
             || request.has_notify(NotifyType::AUTHENTICATION_FAILED);
         let fate = self.answer(sa, arrival, header, &[]);
         if over {

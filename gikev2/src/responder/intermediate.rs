@@ -8,8 +8,8 @@ use super::ike_sa::{IkeSa, State};
 use super::{Arrival, Fate, RejectReason, Responder, Turn};
 
 impl Responder {
-    /// Answers the additional key exchange. The answer still travels under the old keys; everything after it under
-    /// the mixed ones.
+    /// Responds to the additional key exchange. The response uses the old keys, and all later
+    /// messages use the updated keys.
     pub(super) fn handle_intermediate(
         &mut self,
         turn: &mut Turn<'_>,

@@ -1,8 +1,9 @@
-//! The key server's end of registrations (RFC 9838 §2.3): every IKE SA of one key server.
+//! The key server's side of registrations (RFC 9838 §2.3), which manages all of its IKE SAs.
 //!
-//! It agrees keys, checks who the member is and carries requests and answers. Whether a member may join, and what it
-//! gets, is decided by the owner alone: [`Event::Registration`] asks, [`Responder::accept`] and
-//! [`Responder::refuse`] answer. No answer leaves before the owner has spoken, so it can commit first.
+//! The responder performs key exchanges and authenticates members. The caller decides whether a
+//! member may join and which keys it gets, by handling [`Event::Registration`] with
+//! [`Responder::accept`] or [`Responder::reject`]. No response is sent before that call, so the
+//! caller can commit its state first.
 
 mod authentication;
 mod config;
@@ -49,39 +50,40 @@ use half_open::HalfOpen;
 use ike_sa::{IkeSa, State};
 use peers::Peers;
 
-/// Octets of the key that stands in for the pre-shared key of an unknown member.
+/// Length in bytes of the dummy pre-shared key used for unknown members.
 const DECOY_LENGTH: usize = 32;
 
-/// All IKE SAs of a key server.
+/// The IKE responder of a key server, which holds all of its IKE SAs.
 pub struct Responder {
     config: Config,
-    /// The wall clock in seconds when the last datagram came.
+    /// Arrival time of the last datagram, in Unix seconds.
     unix_time: u64,
     sas: BTreeMap<u64, IkeSa>,
     by_spi: BTreeMap<IkeSpi, u64>,
-    /// IKE SAs by source and SPIi of their IKE_SA_INIT request, while half-open.
+    /// Half-open IKE SAs, indexed by the source address and SPIi of their IKE_SA_INIT request.
     by_opening: BTreeMap<(SocketAddr, IkeSpi), u64>,
     half_open: HalfOpen,
     peers: Peers,
-    /// IKE SAs whose registration is not answered yet.
+    /// IKE SAs whose registration is still in progress.
     under_way: BTreeSet<u64>,
     timers: BTreeSet<(Instant, u64)>,
     next_serial: u64,
     cookies: CookieJar,
-    /// Checked in place of an unknown member's key, so that the time taken does not tell who is known.
+    /// The key used to verify AUTH for unknown members, so that timing does not reveal which
+    /// identities exist.
     decoy: Secret,
     stray_answers: StrayAnswers,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
 
-/// Bounds the answers to messages of unknown IKE SAs.
+/// A rate limiter for error responses to messages that belong to no known IKE SA.
 struct StrayAnswers {
     second: Instant,
     given: u32,
 }
 
-/// Whether an IKE SA lives on.
+/// Whether to keep or remove an IKE SA after processing a message or timeout.
 #[derive(PartialEq, Eq)]
 enum Fate {
     Keep,
@@ -89,7 +91,7 @@ enum Fate {
 }
 
 impl Responder {
-    /// A responder without any IKE SA. `entropy` gives the first cookie secret.
+    /// Creates a responder with no IKE SAs. `entropy` is used to generate the first cookie secret.
     pub fn new(config: Config, now: Instant, entropy: &mut dyn Entropy) -> Self {
         let cookies = CookieJar::new(now, config.limits.cookie_secret_lifetime, entropy);
         Self {
@@ -114,12 +116,13 @@ impl Responder {
         }
     }
 
-    /// Replaces our credentials: every authentication from now on uses them. Authenticated IKE SAs go on.
+    /// Replaces the credentials for future authentications. Already authenticated IKE SAs are
+    /// unaffected.
     pub fn set_credentials(&mut self, credentials: Credentials) {
         self.config.set_credentials(credentials);
     }
 
-    /// Replaces what the groups say about registrations, for those that begin from now on.
+    /// Replaces the accepted proposals and the concurrency limits for new registrations.
     pub fn set_admission(&mut self, admission: Admission) {
         let Admission {
             proposals,
@@ -131,8 +134,8 @@ impl Responder {
         self.config.limits.threshold_percent = threshold_percent;
     }
 
-    /// Takes a datagram in that arrived at our address `local` from `remote`. `unix_time` (seconds) decides whether
-    /// certificates are valid.
+    /// Processes a datagram received on `local` from `remote`. `unix_time` (seconds) is used for
+    /// certificate validation.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -174,7 +177,7 @@ impl Responder {
         }
     }
 
-    /// Does what is due at `now`.
+    /// Handles all timers that have expired at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.cookies.rotate(now, entropy);
         while let Some(&(due, serial)) = self.timers.first()
@@ -189,7 +192,8 @@ impl Responder {
         }
     }
 
-    /// Deletes an IKE SA, telling the peer. [`Event::Closed`] follows when the peer has confirmed or was given up.
+    /// Deletes an IKE SA and notifies the peer. [`Event::Closed`] is emitted when the peer responds
+    /// or the request times out.
     pub fn delete_ike_sa(&mut self, now: Instant, ike_sa: IkeSaHandle, entropy: &mut dyn Entropy) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
             let fate = self.close(&mut Turn { now, entropy }, &mut sa);
@@ -197,8 +201,8 @@ impl Responder {
         }
     }
 
-    /// Keeps an authenticated IKE SA up at least until `until`, however idle it is: it is the only way to a member that has
-    /// no Rekey SA (RFC 9838 §2.4.2).
+    /// Keeps an authenticated IKE SA open until at least `until`, even if it is idle. A member
+    /// without a Rekey SA can only be rekeyed over its IKE SA (RFC 9838 §2.4.2).
     pub fn keep_ike_sa(&mut self, ike_sa: IkeSaHandle, until: Instant) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
             if matches!(sa.state, State::Established) {
@@ -208,22 +212,22 @@ impl Responder {
         }
     }
 
-    /// The next datagram to send.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next thing to tell the owner.
+    /// Returns the next event for the caller.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns the next deadline for [`Self::handle_timeout`] and the name of its timer.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.timers.first().map(|(due, _)| (*due, "IKE SA"))
     }
 
-    /// How many IKE SAs there are, and how many of them are half-open.
+    /// Returns the total number of IKE SAs and the number of half-open IKE SAs.
     pub fn ike_sa_counts(&self) -> (usize, usize) {
         (self.sas.len(), self.half_open.total())
     }
@@ -233,7 +237,7 @@ impl Responder {
         self.transmits.extend(answers);
     }
 
-    /// Tells the owner of a refusal.
+    /// Emits an `Event::Rejected`.
     fn report(
         &mut self,
         remote: SocketAddr,
@@ -247,7 +251,7 @@ impl Responder {
         });
     }
 
-    /// Puts an IKE SA back after a step, or forgets it.
+    /// Reinserts or destroys an IKE SA that was taken out of the table for processing.
     fn settle(&mut self, sa: IkeSa, fate: Fate) {
         if !sa.state.is_half_open() || fate == Fate::Remove {
             self.half_open.remove(sa.source.ip(), sa.serial);
@@ -262,7 +266,7 @@ impl Responder {
         }
     }
 
-    /// Puts an IKE SA into the table with its timer.
+    /// Inserts an IKE SA into the table and schedules its timer.
     fn put(&mut self, mut sa: IkeSa) {
         let due = sa.next_timeout();
         if sa.timer != Some(due) {
@@ -279,7 +283,7 @@ impl Responder {
         self.sas.insert(sa.serial, sa);
     }
 
-    /// Forgets an IKE SA that is out of the table; its keys are erased here.
+    /// Destroys an IKE SA that has already been taken out of the table, zeroizing its keys.
     fn bury(&mut self, sa: IkeSa) {
         if let Some(timer) = sa.timer {
             self.timers.remove(&(timer, sa.serial));
@@ -295,14 +299,15 @@ impl Responder {
         }
     }
 
-    /// Forgets an IKE SA that is in the table.
+    /// Removes an IKE SA from the table and destroys it.
     fn forget(&mut self, serial: u64) {
         if let Some(sa) = self.sas.remove(&serial) {
             self.settle(sa, Fate::Remove);
         }
     }
 
-    /// A request with a higher major version is told ours (RFC 7296 §2.5); everything else unreadable is ignored.
+    /// Responds with INVALID_MAJOR_VERSION to a request with a higher major version
+    /// (RFC 7296 §2.5). Ignores other unparsable messages.
     fn handle_foreign_version(&mut self, now: Instant, arrival: Arrival, message: &[u8]) {
         let Some(octets) = message.first_chunk::<HEADER_LENGTH>() else {
             return;
@@ -323,7 +328,8 @@ impl Responder {
         }
     }
 
-    /// A request for an IKE SA we do not have is told so, at a bounded rate (RFC 7296 §2.21.4).
+    /// Sends a rate-limited INVALID_IKE_SPI in response to a request for an unknown IKE SA
+    /// (RFC 7296 §2.21.4).
     fn handle_stray(&mut self, now: Instant, arrival: Arrival, header: &Header) {
         let exchange = header.exchange;
         let ike = (ExchangeType::IKE_AUTH..=ExchangeType::INFORMATIONAL).contains(&exchange)

@@ -1,8 +1,9 @@
-//! IKE_SA_INIT: cookies, the choice of algorithms, the first key exchange (RFC 7296 §1.2, §2.6, §2.7).
+//! The key server's side of IKE_SA_INIT: cookies, proposal selection and the first key exchange
+//! (RFC 7296 §1.2, §2.6, §2.7).
 //!
-//! Until the request is acceptable nothing is kept about its sender, and a refusal is one notification. The answer to an
-//! acceptable one can be longer than a request that was made short for that purpose, so it is not repeated faster than an
-//! honest peer asks.
+//! No state is allocated until a request is accepted, and a rejection is a single notification. A
+//! successful response can be larger than a crafted request, so its retransmissions are
+//! rate-limited to prevent amplification.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -24,12 +25,13 @@ use super::half_open::Room;
 use super::ike_sa::{IkeSa, Peer};
 use super::{Arrival, RejectReason, Responder, Turn};
 
-/// Most octets of a request, which is kept until its sender has proven itself. This has room for a key of ML-KEM-1024 and as
-/// much again; RFC 7296 §2 asks for 3,000.
+/// Maximum size in bytes of an IKE_SA_INIT request, which is stored until the peer authenticates.
+/// This is more than twice the size of an ML-KEM-1024 key. RFC 7296 §2 recommends supporting 3,000
+/// bytes.
 const LONGEST_REQUEST: usize = 4096;
 
 impl Responder {
-    /// Answers an IKE_SA_INIT request.
+    /// Handles an IKE_SA_INIT request.
     pub(super) fn handle_opening(
         &mut self,
         turn: &mut Turn<'_>,
@@ -183,7 +185,8 @@ impl Responder {
         Ok(())
     }
 
-    /// Demands a cookie under load. The answer carries nothing but the cookie and leaves no state.
+    /// Requires a valid cookie when under load. The response contains only the cookie, and no state
+    /// is allocated.
     fn check_cookie(
         &mut self,
         turn: &mut Turn<'_>,
@@ -206,9 +209,12 @@ impl Responder {
         Err(Refused::retry(NotifyType::COOKIE, &cookie))
     }
 
-    /// Room for one more IKE SA; names one that has to go for it. Who finds none hears nothing, which costs us least:
-    /// its repetitions come through as soon as there is room. Of the registrations under way no source keeps more than half
-    /// from others. Beyond that only who did not go on is pushed out, or a crowd of honest members would never get done.
+    /// Checks whether another IKE SA can be admitted, and returns the SA to evict for it, if any.
+    ///
+    /// Without capacity the request is dropped silently, which is cheapest. A retransmission
+    /// succeeds once capacity is free. At the registration limit, a source that holds more than
+    /// half of the slots loses its oldest SA. Otherwise only stalled SAs are evicted, so that a
+    /// burst of legitimate members can still finish.
     fn make_room(&self, now: Instant, remote: SocketAddr) -> Result<Option<u64>, Refused> {
         let limits = &self.config.limits;
         if self.sas.len() >= limits.share(limits.ike_sas) {
@@ -240,7 +246,7 @@ impl Responder {
         }
     }
 
-    /// Answers a request without keys, with one notification and the SPIs of the request.
+    /// Sends an unencrypted response with one notification and the request's SPIs.
     pub(super) fn answer_in_clear(&mut self, arrival: Arrival, request: &Header, notify: Notify) {
         let header = Header {
             flags: Flags::new(false, true),
@@ -252,7 +258,8 @@ impl Responder {
     }
 }
 
-/// An IKE_SA_INIT request that led to nothing.
+/// The rejection of an IKE_SA_INIT request: an optional notification to send and an optional reason
+/// to report.
 struct Refused {
     notify: Option<Notify>,
     reason: Option<RejectReason>,
@@ -273,7 +280,7 @@ impl Refused {
         )
     }
 
-    /// Nothing to report: the peer is told how to ask again.
+    /// Creates a rejection that instructs the peer to retry. It is not reported to the caller.
     fn retry(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             notify: Some(Notify::new(notify_type, data)),

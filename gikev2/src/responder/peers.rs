@@ -1,10 +1,10 @@
-//! Counts the IKE SAs of each peer that proved who it is, so that one credential does not take the places of all.
+//! Tracks the IKE SAs of each authenticated peer, so that one credential cannot fill the SA table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::wire::{IdType, Identification};
 
-/// The authenticated IKE SAs, by peer. Their names grow with time.
+/// Authenticated IKE SAs, grouped by peer identity. SA identifiers increase over time.
 pub struct Peers<Name = u64> {
     by_identity: BTreeMap<Identification, BTreeSet<Name>>,
 }
@@ -17,7 +17,8 @@ impl<Name> Default for Peers<Name> {
     }
 }
 
-/// One peer, in whatever case it writes its name: keys and certificates are found for all of them.
+/// Lowercases FQDN and email identities, because keys and certificates match them
+/// case-insensitively.
 fn peer_of(identity: &Identification) -> Identification {
     let mut peer = identity.clone();
     if matches!(peer.id_type, IdType::FQDN | IdType::RFC822_ADDRESS) {
@@ -27,7 +28,8 @@ fn peer_of(identity: &Identification) -> Identification {
 }
 
 impl<Name: Ord + Copy> Peers<Name> {
-    /// Counts an IKE SA of a peer that may have `most`. Answers the oldest other one when that has to go for it.
+    /// Adds an IKE SA for a peer. If the peer now exceeds `limit`, returns its oldest other SA for
+    /// eviction.
     pub fn insert(&mut self, identity: &Identification, name: Name, most: usize) -> Option<Name> {
         let sas = self.by_identity.entry(peer_of(identity)).or_default();
         sas.insert(name);
@@ -35,7 +37,7 @@ impl<Name: Ord + Copy> Peers<Name> {
         oldest.filter(|_| sas.len() > most)
     }
 
-    /// Stops counting an IKE SA.
+    /// Removes an IKE SA from the table.
     pub fn remove(&mut self, identity: &Identification, name: Name) {
         let peer = peer_of(identity);
         if let Some(sas) = self.by_identity.get_mut(&peer) {
@@ -59,7 +61,7 @@ mod tests {
         assert_eq!(peers.insert(&other, 1, 2), None);
         assert_eq!(peers.insert(&one, 3, 2), None);
         assert_eq!(peers.insert(&same, 4, 2), None);
-        // It was opened first and proved who it is last.
+        // SA 2 is the peer's oldest but authenticates last, and must not evict itself.
         assert_eq!(peers.insert(&one, 2, 2), Some(3));
         peers.remove(&same, 3);
         assert_eq!(peers.insert(&one, 5, 2), Some(2));

@@ -1,4 +1,5 @@
-//! Messages inside an IKE SA: windows, the state's legal requests, answers, and what time brings.
+//! Handles encrypted messages on an IKE SA: Message ID windows, state checks, responses and
+//! timeouts.
 
 use std::time::Duration;
 
@@ -17,18 +18,18 @@ use crate::wire::{
 use super::ike_sa::{IkeSa, State};
 use super::{Arrival, Event, Fate, IkeSaHandle, Refusal, RejectReason, Responder, Turn};
 
-/// How long an IKE SA that is over still answers repetitions of its last request.
+/// How long a closed IKE SA still responds to retransmissions of its last request.
 const AFTERGLOW: Duration = Duration::from_secs(5);
 
-/// Bounds what a request of ours may take, whatever the retransmission policy says.
+/// Overall timeout for a request sent by the key server, regardless of the retransmission policy.
 const REQUEST_TIME: Duration = Duration::from_secs(120);
 
-/// Most octets collected of a fragmented message whose sender has not proven itself. Eight certificates of 4 KiB fit, more
-/// than the path to any authority in use takes.
+/// Maximum number of bytes buffered for a fragmented message from an unauthenticated peer. Enough
+/// for eight 4 KiB certificates, which exceeds any certificate chain in practice.
 const MOST_UNPROVEN_OCTETS: usize = 32 * 1024;
 
 impl Responder {
-    /// Takes in a message for `sa`.
+    /// Handles an encrypted message for `sa`.
     pub(super) fn handle_protected(
         &mut self,
         turn: &mut Turn<'_>,
@@ -76,7 +77,8 @@ impl Responder {
         self.handle_request(turn, sa, arrival, &header, flags, &chain)
     }
 
-    /// Ends an IKE SA whose peer is not authenticated and sends more in fragments than is collected for just anybody.
+    /// Removes a half-open IKE SA whose buffered fragments exceed the limit for unauthenticated
+    /// peers.
     fn bound_fragments(&mut self, sa: &IkeSa) -> Fate {
         let found = sa.reassembly.octets();
         if !sa.state.is_half_open() || found <= MOST_UNPROVEN_OCTETS {
@@ -122,7 +124,8 @@ impl Responder {
                 self.handle_informational(turn, sa, arrival, header, &request)
             }
             _ => {
-                // CREATE_CHILD_SA: there is nothing to create, and the IKE SA lives too short to be rekeyed.
+                // Reject CREATE_CHILD_SA, because there are no Child SAs and the IKE SA is too
+                // short-lived to need rekeying.
                 sa.idle_until(turn.now + self.config.limits.idle_grace);
                 let refusal = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
                 self.answer(sa, arrival, header, &[refusal])
@@ -130,8 +133,9 @@ impl Responder {
         }
     }
 
-    /// An authentic message that cannot be read: unknown critical payloads cost only the request, bad syntax costs
-    /// the IKE SA (RFC 7296 §2.5, §2.21.3).
+    /// Handles an authentic request that cannot be parsed. An unknown critical payload on an
+    /// established IKE SA only fails the request. Any other error closes the SA
+    /// (RFC 7296 §2.5, §2.21.3).
     fn handle_malformed(
         &mut self,
         turn: &mut Turn<'_>,
@@ -151,7 +155,7 @@ impl Responder {
         fate
     }
 
-    /// Answers INVALID_SYNTAX and ends the IKE SA.
+    /// Responds with INVALID_SYNTAX and closes the IKE SA.
     pub(super) fn refuse_request(
         &mut self,
         turn: &Turn<'_>,
@@ -167,7 +171,7 @@ impl Responder {
         fate
     }
 
-    /// Sends and keeps the answer to `request`.
+    /// Sends and caches the response to `request`.
     pub(super) fn answer(
         &mut self,
         sa: &mut IkeSa,
@@ -186,14 +190,15 @@ impl Responder {
         self.report(sa.arrival.remote, sa.identity.clone(), reason);
     }
 
-    /// Ends an IKE SA; for a while it still answers repetitions of the last request.
+    /// Marks an IKE SA as closed. It lingers briefly to respond to retransmissions of the last
+    /// request.
     pub(super) fn end(&mut self, turn: &Turn<'_>, sa: &mut IkeSa) {
         sa.state = State::Over;
         sa.asked = None;
         sa.deadline = turn.now + AFTERGLOW;
     }
 
-    /// Asks the peer to delete the IKE SA.
+    /// Starts closing the IKE SA by sending a Delete request.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>, sa: &mut IkeSa) -> Fate {
         match sa.state {
             State::Established | State::Deciding(_) => {}
@@ -201,7 +206,7 @@ impl Responder {
             State::KeyExchange(_) | State::Authentication => return Fate::Remove,
         }
         if sa.asked.is_some() {
-            // One request at a time: the Delete has to wait, but not for ever.
+            // Only one request may be in flight, so defer the Delete for at most `REQUEST_TIMEOUT`.
             if sa.close_when_answered && turn.now >= sa.deadline {
                 return Fate::Remove;
             }
@@ -219,7 +224,8 @@ impl Responder {
         Fate::Keep
     }
 
-    /// Sends a request of our own and waits for its answer. `None` when it cannot be written.
+    /// Sends a request and starts its retransmission timer. Returns `None` if the request cannot be
+    /// encoded.
     pub(super) fn ask(
         &mut self,
         turn: &mut Turn<'_>,
@@ -238,7 +244,7 @@ impl Responder {
         Some(())
     }
 
-    /// The peer's answer to a request of ours: a Delete or an inband rekey.
+    /// Handles the peer's response to a Delete or an in-band rekey.
     fn handle_answer(
         &mut self,
         turn: &mut Turn<'_>,
@@ -248,7 +254,8 @@ impl Responder {
         let header = message.header;
         let asked = sa.asked.as_ref();
         let expected = asked.is_some_and(|asked| asked.is_answered_by(&header));
-        // Every such answer is short: what is cut is none. The fragments that are being collected are a request's.
+        // Responses from the peer are always short, so ignore fragments. The SA's reassembly buffer
+        // is reserved for requests.
         if !expected || !matches!(message.protected, Some(Protected::Whole(_))) {
             return Fate::Keep;
         }
@@ -275,7 +282,7 @@ impl Responder {
         Fate::Keep
     }
 
-    /// What time brings to an IKE SA.
+    /// Handles an IKE SA's reassembly, retransmission and state timeouts.
     pub(super) fn handle_ike_sa_timeout(&mut self, turn: &mut Turn<'_>, sa: &mut IkeSa) -> Fate {
         sa.reassembly.handle_timeout(turn.now);
         if let Some(Asked { outstanding, .. }) = &mut sa.asked {
@@ -297,7 +304,8 @@ impl Responder {
             }
             State::Established => self.close(turn, sa),
             State::Deciding(_) => {
-                // The owner did not decide in time: the member may try elsewhere.
+                // The caller did not decide in time. Fail the registration so that the member can
+                // try another key server.
                 self.refuse_registration(turn, sa, Refusal::RegistrationFailed)
             }
         }

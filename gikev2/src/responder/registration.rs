@@ -1,4 +1,5 @@
-//! Registrations: asking the owner, and carrying its answer (RFC 9838 §2.3.2, §2.3.3, §4.7).
+//! Passes registration requests to the caller and sends its decisions to members
+//! (RFC 9838 §2.3.2, §2.3.3, §4.7).
 
 use std::time::Instant;
 
@@ -17,12 +18,13 @@ use super::{
 };
 
 impl Responder {
-    /// Admits the member that asked with `handle`. The answer is ready in [`Self::poll_transmit`] afterwards.
+    /// Accepts the registration identified by `handle`. The response is then available from
+    /// [`Self::poll_transmit`].
     ///
     /// # Errors
     ///
-    /// [`AnswerError::Stale`] when the request is no longer open, [`AnswerError::Encoding`] when the grant cannot be
-    /// written; the member was then told REGISTRATION_FAILED.
+    /// [`RespondError::Stale`] if the request is no longer pending. [`RespondError::Encoding`] if
+    /// the grant cannot be encoded, in which case the member is sent REGISTRATION_FAILED.
     pub fn accept(
         &mut self,
         now: Instant,
@@ -46,11 +48,11 @@ impl Responder {
         outcome
     }
 
-    /// Refuses the registration that asked with `handle`.
+    /// Rejects the registration identified by `handle`.
     ///
     /// # Errors
     ///
-    /// [`AnswerError::Stale`] when the request is no longer open.
+    /// [`RespondError::Stale`] if the request is no longer pending.
     pub fn refuse(
         &mut self,
         now: Instant,
@@ -73,7 +75,8 @@ impl Responder {
         self.sas.remove(&handle.ike_sa).ok_or(AnswerError::Stale)
     }
 
-    /// The answer to a registration that leads to nothing; the IKE SA stays up for another try.
+    /// Sends an error response to the pending registration. The IKE SA stays open so that the
+    /// member can retry.
     pub(super) fn refuse_registration(
         &mut self,
         turn: &mut Turn<'_>,
@@ -91,7 +94,7 @@ impl Responder {
         self.answer(sa, arrival, &deciding.request, &payloads)
     }
 
-    /// GSA_REGISTRATION on an established IKE SA.
+    /// Handles a GSA_REGISTRATION request on an established IKE SA.
     pub(super) fn handle_registration(
         &mut self,
         turn: &mut Turn<'_>,
@@ -126,9 +129,11 @@ impl Responder {
         self.ask_owner(turn, sa, header, request, Vec::new())
     }
 
-    /// Lays a registration before the owner. `proof` is what the answer begins with.
+    /// Emits a registration event for the caller to decide on. The eventual response starts with
+    /// `auth_payloads`.
     ///
-    /// The owner judges the addresses that the answer goes between. Anybody can put another source on one datagram.
+    /// The event carries the addresses that the response will use, because the source of a single
+    /// datagram can be spoofed.
     pub(super) fn ask_owner(
         &mut self,
         turn: &mut Turn<'_>,
@@ -196,7 +201,7 @@ impl Responder {
     }
 }
 
-/// Seals the answer that carries a grant. `None` when it cannot be written.
+/// Encrypts the response that carries `grant`. Returns `None` if it cannot be encoded.
 fn admit(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
     let State::Deciding(deciding) = &sa.state else {
         return None;

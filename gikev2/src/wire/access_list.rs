@@ -1,14 +1,14 @@
-//! The ordered access list of a group, carried in our private GW policy attribute ACCESS_LIST.
+//! A group's ordered access list, carried in the getvpn private GW policy attribute ACCESS_LIST.
 //!
-//! A GSA policy has one source and one destination selector; what a member must encrypt and what it must leave unencrypted
-//! is a longer list whose order matters. Each entry on the wire:
+//! A GSA policy has only one source and one destination selector, but members need an ordered list
+//! of traffic to encrypt or leave unencrypted. Each entry is encoded as:
 //!
-//! | octets | field |
+//! | bytes | field |
 //! |---|---|
 //! | 1 | action: 0 deny (leave unencrypted), 1 permit (encrypt) |
 //! | 1 | address family: 4 or 6 |
-//! | 1 | IP protocol, 0 any |
-//! | 2 | association that encrypts; 0 with deny |
+//! | 1 | IP protocol, 0 for any |
+//! | 2 | association number to encrypt with, 0 for deny |
 //! | 4+4 or 16+16 | source range |
 //! | 4+4 or 16+16 | destination range |
 //! | 2+2 | source ports |
@@ -19,27 +19,27 @@ use super::reader::Reader;
 use super::ts::{AddressRange, PortRange};
 use super::writer::{Writer, at_most};
 
-/// Most entries accepted in one list.
+/// Maximum number of entries in an access list.
 pub const MOST_ENTRIES: usize = 2048;
 
-/// What to do with a packet that an entry matches.
+/// The action for packets that match an access list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AccessAction {
     /// Leave the packet unencrypted.
     Deny,
-    /// Encrypt the packet with the association of this number (GSA attribute ASSOCIATION).
+    /// Encrypt the packet with the SA whose ASSOCIATION attribute has this number.
     Permit {
         /// The association's number.
         association: u16,
     },
 }
 
-/// One entry; source and destination are of the same family.
+/// An access list entry. Source and destination have the same address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AccessEntry {
-    /// What to do.
+    /// The action for matching packets.
     pub action: AccessAction,
-    /// IP protocol number; 0 is any.
+    /// The IP protocol number, or 0 for any protocol.
     pub protocol: u8,
     /// Source addresses.
     pub source: AddressRange,
@@ -51,7 +51,7 @@ pub struct AccessEntry {
     pub destination_ports: PortRange,
 }
 
-/// The complete list; the first entry that matches decides.
+/// An ordered access list in which the first matching entry applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessList {
     /// The entries, in order.
@@ -59,10 +59,10 @@ pub struct AccessList {
 }
 
 impl AccessList {
-    /// Reads the value of the attribute.
+    /// Parses the value of an ACCESS_LIST attribute.
     ///
     /// # Errors
-    /// [`ParseError`] naming the field that is wrong, or that there are too many entries.
+    /// [`ParseError`] if a field is invalid or there are too many entries.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut entries = Vec::new();
         while !reader.is_empty() {
@@ -74,10 +74,10 @@ impl AccessList {
         Ok(Self { entries })
     }
 
-    /// Writes the value of the attribute.
+    /// Encodes the value of an ACCESS_LIST attribute.
     ///
     /// # Errors
-    /// [`WriteError`] when there are too many entries or one mixes address families.
+    /// [`WriteError`] if there are too many entries or an entry mixes address families.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         at_most("access list entries", MOST_ENTRIES, self.entries.len())?;
         self.entries

@@ -1,33 +1,33 @@
-//! Attributes (RFC 7296 §3.3.5): the same two forms for transforms, GSA policies, group-wide
-//! policies and key bags.
+//! TV and TLV attributes (RFC 7296 §3.3.5), used in transforms, GSA policies, group-wide policies
+//! and key bags.
 
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 pub use super::writer::SHORT_FORM;
 use super::writer::Writer;
 
-/// One attribute. Which form a type has is part of its registration, so the form is kept and checked
-/// by whoever knows the type.
+/// A TV or TLV attribute. Each attribute type has a fixed form, which is preserved so that the
+/// caller can validate it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Attribute {
-    /// Type and 2-octet value ("TV", AF bit 1).
+    /// Type and 2-byte value ("TV", AF bit 1).
     Short {
         /// Attribute type, without the AF bit.
         attribute_type: u16,
-        /// Value.
+        /// The attribute value.
         value: u16,
     },
     /// Type, length, value ("TLV", AF bit 0).
     Long {
         /// Attribute type.
         attribute_type: u16,
-        /// Value.
+        /// The attribute value.
         value: Vec<u8>,
     },
 }
 
 impl Attribute {
-    /// The attribute type.
+    /// Returns the attribute type.
     pub fn attribute_type(&self) -> u16 {
         match self {
             Self::Short { attribute_type, .. } | Self::Long { attribute_type, .. } => {
@@ -36,10 +36,10 @@ impl Attribute {
         }
     }
 
-    /// Reads one attribute.
+    /// Parses one attribute.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when it reaches past its parent.
+    /// [`ParseError::Truncated`] if it extends past the enclosing structure.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let attribute_type = reader.u16("attribute type")?;
         if attribute_type & SHORT_FORM != 0 {
@@ -55,10 +55,10 @@ impl Attribute {
         })
     }
 
-    /// Writes the attribute.
+    /// Encodes the attribute.
     ///
     /// # Errors
-    /// [`WriteError`] when the value does not fit or the type needs the top bit.
+    /// [`WriteError`] if the value is too long or the type does not fit in 15 bits.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if self.attribute_type() & SHORT_FORM != 0 {
             return Err(WriteError::invalid("attribute type", "below 32768"));
@@ -84,10 +84,10 @@ impl Attribute {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads a 2-octet length that counts only the value, and the value.
+    /// Reads a value preceded by a 2-byte length that excludes the length field itself.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when the value reaches past the parent.
+    /// [`ParseError::Truncated`] if the value extends past the enclosing structure.
     pub fn length_prefixed_value(&mut self, field: &'static str) -> Result<&'a [u8], ParseError> {
         let length = usize::from(self.u16(field)?);
         self.take(field, length)

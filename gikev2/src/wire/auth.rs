@@ -5,29 +5,29 @@ use super::reader::Reader;
 use super::registry::AuthenticationMethod;
 use super::writer::{Writer, length_u8};
 
-/// Proof of identity, or in a GSA_REKEY of origin.
+/// An AUTH payload, which authenticates a peer or the origin of a GSA_REKEY.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authentication {
-    /// Method 2: the MIC made with a pre-shared key (RFC 7296 §2.15).
+    /// Method 2: a MIC computed with a pre-shared key (RFC 7296 §2.15).
     SharedKey(Vec<u8>),
-    /// Method 14: a digital signature that names its algorithm (RFC 7427 §3).
+    /// Method 14: a digital signature with an explicit algorithm identifier (RFC 7427 §3).
     Signature {
-        /// DER AlgorithmIdentifier, at most 255 octets.
+        /// DER AlgorithmIdentifier, at most 255 bytes.
         algorithm_identifier: Vec<u8>,
-        /// Signature value; for ECDSA a DER SEQUENCE.
+        /// The signature value, which is a DER SEQUENCE for ECDSA.
         signature: Vec<u8>,
     },
-    /// Any other method; we accept none of them.
+    /// An unsupported authentication method.
     Other {
-        /// The method.
+        /// The authentication method number.
         method: AuthenticationMethod,
-        /// Its data.
+        /// The raw authentication data.
         data: Vec<u8>,
     },
 }
 
 impl Authentication {
-    /// The method number.
+    /// Returns the authentication method number.
     pub fn method(&self) -> AuthenticationMethod {
         match self {
             Self::SharedKey(_) => AuthenticationMethod::SHARED_KEY,

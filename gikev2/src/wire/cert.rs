@@ -5,26 +5,27 @@ use super::reader::Reader;
 use super::registry::CertificateEncoding;
 use super::writer::Writer;
 
-/// One certificate.
+/// A CERT payload, which holds one certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Encoding; we use [`CertificateEncoding::X509_SIGNATURE`].
+    /// The certificate encoding. getvpn uses [`CertificateEncoding::X509_SIGNATURE`].
     pub encoding: CertificateEncoding,
-    /// For X.509: one DER certificate.
+    /// The certificate data, which is one DER certificate for X.509.
     pub data: Vec<u8>,
 }
 
-/// A request for certificates of some authorities.
+/// A CERTREQ payload, which requests a certificate issued by one of the listed CAs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateRequest {
-    /// Encoding of the certificates wanted.
+    /// The requested certificate encoding.
     pub encoding: CertificateEncoding,
-    /// For X.509: concatenated SHA-1 hashes of the trusted authorities' SubjectPublicKeyInfo; may be empty.
+    /// For X.509, the concatenated SHA-1 hashes of each trusted CA's SubjectPublicKeyInfo. May be
+    /// empty.
     pub authorities: Vec<u8>,
 }
 
 impl Certificate {
-    /// An X.509 certificate, DER.
+    /// Creates a CERT payload from a DER X.509 certificate.
     pub fn x509(der: &[u8]) -> Self {
         Self {
             encoding: CertificateEncoding::X509_SIGNATURE,

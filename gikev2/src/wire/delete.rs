@@ -6,29 +6,29 @@ use super::registry::ProtocolId;
 use super::spi::{RekeySpi, Spi};
 use super::writer::{Writer, length_u16};
 
-/// Most SPIs accepted in one payload.
+/// Maximum number of SPIs in a Delete payload.
 const MOST_SPIS: usize = 1024;
 
-/// What to delete.
+/// A Delete payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delete {
-    /// The IKE SA the message came over.
+    /// Deletes the IKE SA that carries the message.
     IkeSa,
-    /// Data-Security SAs; [`Spi::ZERO`] stands for all of them.
+    /// Deletes Data-Security SAs. [`Spi::ZERO`] deletes all of them.
     Data {
         /// ESP or AH.
         protocol: ProtocolId,
         /// At least one SPI.
         spis: Vec<Spi>,
     },
-    /// Rekey SAs; [`RekeySpi::ZERO`] excludes the receiver from the group.
+    /// Deletes Rekey SAs. [`RekeySpi::ZERO`] excludes the receiver from the group.
     Rekey(Vec<RekeySpi>),
-    /// The whole GSA: Protocol 0 without SPIs, accepted but never sent (RFC 9838 §4.6).
+    /// Deletes the whole GSA (Protocol 0 with no SPIs). Accepted but never sent (RFC 9838 §4.6).
     Everything,
 }
 
 impl Delete {
-    /// Deletes every ESP SA of the group.
+    /// Creates a Delete for all ESP SAs of the group.
     pub fn all_data() -> Self {
         Self::Data {
             protocol: ProtocolId::ESP,
@@ -36,7 +36,7 @@ impl Delete {
         }
     }
 
-    /// Excludes the receivers from the group.
+    /// Creates a Delete that excludes its receivers from the group.
     pub fn exclusion() -> Self {
         Self::Rekey(vec![RekeySpi::ZERO])
     }

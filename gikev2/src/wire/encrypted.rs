@@ -4,29 +4,29 @@ use super::error::{Field, ParseError};
 use super::payload::PAYLOAD_HEADER_LENGTH;
 use super::registry::PayloadType;
 
-/// Octets of the explicit IV.
+/// Length of the explicit IV in bytes.
 pub const IV_LENGTH: usize = 8;
-/// Octets of the integrity check value.
+/// Length of the integrity check value in bytes.
 pub const INTEGRITY_CHECK_LENGTH: usize = 16;
 
-/// Octets an SK payload adds to the inner chain: header, IV, Pad Length, ICV.
+/// Overhead of an SK payload in bytes: header, IV, Pad Length and ICV.
 pub const ENCRYPTED_OVERHEAD: usize =
     PAYLOAD_HEADER_LENGTH + IV_LENGTH + 1 + INTEGRITY_CHECK_LENGTH;
 
-/// A received SK payload, not opened yet.
+/// A received SK payload that has not been decrypted yet.
 #[derive(Debug, Clone, Copy)]
 pub struct EncryptedPayload<'a> {
-    /// Type of the first payload inside.
+    /// Type of the first inner payload.
     pub first_inner: PayloadType,
-    /// Critical bit and reserved bits, as received: a GSA_REKEY signature covers them.
+    /// The critical and reserved bits as received, kept because a GSA_REKEY signature covers them.
     pub flags: u8,
-    /// From the first octet of the IKE header to the last of the SK header.
+    /// The AEAD associated data, from the start of the IKE header to the end of the SK header.
     pub(crate) associated_data: &'a [u8],
     /// IV, ciphertext and ICV.
     pub(crate) body: &'a [u8],
 }
 
-/// Refuses a body that cannot hold IV, Pad Length and ICV.
+/// Rejects a body that is too short for the IV, Pad Length and ICV.
 pub(crate) fn check_body(body: &[u8], offset: usize) -> Result<(), ParseError> {
     if body.len() > IV_LENGTH + INTEGRITY_CHECK_LENGTH {
         return Ok(());

@@ -1,78 +1,78 @@
-//! Why octets could not be read or a value could not be written.
+//! Parse and encode errors.
 //!
-//! Messages name the field, the offset, what was expected and what was found. They never carry
-//! text chosen by the peer.
+//! Error messages include the field, its offset, and the expected and actual values. They never
+//! include peer-controlled text.
 
 use super::registry::PayloadType;
 
-/// Why a message or a part of it was refused. Offsets count from the first octet of the buffer
-/// that was parsed: the datagram, or the decrypted payload chain.
+/// An error parsing a message. Offsets are relative to the start of the datagram or of the
+/// decrypted payload chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// The buffer or the enclosing structure ends before the field does.
     #[error("{field} at offset {offset}: {expected} octets needed, {found} remain")]
     Truncated {
-        /// What was being read.
+        /// The name of the field.
         field: &'static str,
-        /// Where it starts.
+        /// The byte offset of the field.
         offset: usize,
-        /// Octets the field needs.
+        /// The number of bytes that the field requires.
         expected: usize,
-        /// Octets that remain.
+        /// The number of bytes remaining.
         found: usize,
     },
-    /// A length field, or the amount of octets present, is not one the field can have.
+    /// A field's declared or actual length is invalid.
     #[error("{field} at offset {offset}: length must be {expected}, found {found}")]
     Length {
-        /// What was being read.
+        /// The name of the field.
         field: &'static str,
-        /// Where it starts.
+        /// The byte offset of the field.
         offset: usize,
-        /// The lengths that are allowed.
+        /// A description of the allowed lengths.
         expected: &'static str,
-        /// The length found.
+        /// The actual length.
         found: usize,
     },
-    /// A number is not one the field can have.
+    /// A field has an invalid value.
     #[error("{field} at offset {offset}: must be {expected}, found {found}")]
     Value {
-        /// What was being read.
+        /// The name of the field.
         field: &'static str,
-        /// Where it starts.
+        /// The byte offset of the field.
         offset: usize,
-        /// The values that are allowed.
+        /// A description of the allowed values.
         expected: &'static str,
-        /// The value found.
+        /// The actual value.
         found: u64,
     },
-    /// A structure that may appear once appears again.
+    /// A structure that may appear only once is duplicated.
     #[error("{field} at offset {offset}: appears more than once")]
     Duplicate {
-        /// What was repeated.
+        /// The name of the duplicated structure.
         field: &'static str,
-        /// Where the second one starts.
+        /// The byte offset of the duplicate.
         offset: usize,
     },
-    /// A structure that must appear does not.
+    /// A required structure is missing.
     #[error("{field} at offset {offset}: missing")]
     Missing {
-        /// What is missing.
+        /// The name of the missing structure.
         field: &'static str,
-        /// Where the structure that lacks it starts.
+        /// The byte offset of the enclosing structure.
         offset: usize,
     },
-    /// More items than this implementation accepts.
+    /// A list has more items than this implementation accepts.
     #[error("{field} at offset {offset}: more than {limit}")]
     TooMany {
-        /// What there is too much of.
+        /// The name of the list.
         field: &'static str,
-        /// Where the first one over the limit starts.
+        /// The byte offset of the first item over the limit.
         offset: usize,
-        /// The limit.
+        /// The maximum number of items.
         limit: usize,
     },
-    /// A payload type we do not know has the critical bit set; answer with
-    /// UNSUPPORTED_CRITICAL_PAYLOAD and this type (RFC 7296 §2.5).
+    /// A payload of unknown type has the critical bit set. The response must be
+    /// UNSUPPORTED_CRITICAL_PAYLOAD with this type (RFC 7296 §2.5).
     #[error("payload type {payload_type} is critical and not supported")]
     UnsupportedCriticalPayload {
         /// The type to echo in the notification.
@@ -80,22 +80,22 @@ pub enum ParseError {
     },
 }
 
-/// A field and where it starts: what a [`ParseError`] is about.
+/// A field's name and offset, used to build a [`ParseError`].
 #[derive(Debug, Clone, Copy)]
 pub struct Field {
-    /// What is being read.
+    /// The name of the field.
     pub name: &'static str,
-    /// Where it starts.
+    /// The byte offset of the field.
     pub offset: usize,
 }
 
 impl Field {
-    /// The field `name` that starts at `offset`.
+    /// Creates a reference to the field `name` at `offset`.
     pub fn at(name: &'static str, offset: usize) -> Self {
         Self { name, offset }
     }
 
-    /// [`ParseError::Value`].
+    /// Returns a [`ParseError::Value`] for this field.
     pub fn invalid(self, expected: &'static str, found: impl Into<u64>) -> ParseError {
         ParseError::Value {
             field: self.name,
@@ -105,7 +105,7 @@ impl Field {
         }
     }
 
-    /// [`ParseError::Length`].
+    /// Returns a [`ParseError::Length`] for this field.
     pub fn wrong_length(self, expected: &'static str, found: usize) -> ParseError {
         ParseError::Length {
             field: self.name,
@@ -115,7 +115,7 @@ impl Field {
         }
     }
 
-    /// [`ParseError::TooMany`].
+    /// Returns a [`ParseError::TooMany`] for this field.
     pub fn too_many(self, limit: usize) -> ParseError {
         ParseError::TooMany {
             field: self.name,
@@ -124,19 +124,19 @@ impl Field {
         }
     }
 
-    /// [`ParseError::Duplicate`].
+    /// Returns a [`ParseError::Duplicate`] for this field.
     pub fn duplicate(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Duplicate { field, offset }
     }
 
-    /// [`ParseError::Missing`].
+    /// Returns a [`ParseError::Missing`] for this field.
     pub fn missing(self) -> ParseError {
         let (field, offset) = (self.name, self.offset);
         ParseError::Missing { field, offset }
     }
 
-    /// Stores the value of a field that may appear once.
+    /// Stores `value` in `slot`, or returns a duplicate error if the slot is already set.
     pub(crate) fn set_once<T>(self, slot: &mut Option<T>, value: T) -> Result<(), ParseError> {
         if slot.is_some() {
             return Err(self.duplicate());
@@ -146,31 +146,31 @@ impl Field {
     }
 }
 
-/// Why a value could not be written.
+/// An error encoding a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The value does not fit its length field or the protocol's limit.
     #[error("{field}: {found} is more than the {limit} that fit")]
     TooLong {
-        /// What was being written.
+        /// The name of the field.
         field: &'static str,
-        /// The greatest length or count that fits.
+        /// The maximum length or count.
         limit: usize,
         /// The length or count of the value.
         found: usize,
     },
-    /// The value breaks a rule of the format, for example an empty transform list.
+    /// The value is not valid in the wire format, for example an empty transform list.
     #[error("{field}: must be {expected}")]
     Invalid {
-        /// What was being written.
+        /// The name of the field.
         field: &'static str,
-        /// The rule.
+        /// A description of the valid values.
         expected: &'static str,
     },
 }
 
 impl WriteError {
-    /// [`Self::Invalid`].
+    /// Creates a [`Self::Invalid`] error.
     pub fn invalid(field: &'static str, expected: &'static str) -> Self {
         Self::Invalid { field, expected }
     }

@@ -6,32 +6,32 @@ use super::header::HEADER_LENGTH;
 use super::reader::Reader;
 use super::registry::PayloadType;
 
-/// Octets of the fields Fragment Number and Total Fragments.
+/// Combined length in bytes of the Fragment Number and Total Fragments fields.
 pub(crate) const NUMBERS_LENGTH: usize = 4;
 
-/// Octets that a fragment message adds to its part of the chain: IKE header, SKF header, numbers, IV, Pad
-/// Length, ICV.
+/// Overhead of a fragment message in bytes: IKE header, SKF header, fragment numbers, IV, Pad
+/// Length and ICV.
 pub const FRAGMENT_MESSAGE_OVERHEAD: usize = HEADER_LENGTH + ENCRYPTED_OVERHEAD + NUMBERS_LENGTH;
 
-/// Which part of a message a fragment is.
+/// The position of a fragment within its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FragmentNumber {
-    /// 1 to `total`.
+    /// The Fragment Number, from 1 to `total`.
     pub number: u16,
-    /// Same in all fragments of a set.
+    /// The Total Fragments value, which is the same in all fragments of a message.
     pub total: u16,
 }
 
-/// A received SKF payload, not opened yet.
+/// A received SKF payload that has not been decrypted yet.
 #[derive(Debug, Clone, Copy)]
 pub struct EncryptedFragment<'a> {
-    /// Type of the first inner payload in fragment 1, [`PayloadType::NONE`] in the others.
+    /// Type of the first inner payload in fragment 1, and [`PayloadType::NONE`] in later fragments.
     pub first_inner: PayloadType,
     /// Critical bit and reserved bits, as received.
     pub flags: u8,
-    /// Which part this is.
+    /// The fragment's number and the total fragment count.
     pub position: FragmentNumber,
-    /// From the first octet of the IKE header to the last of Total Fragments.
+    /// The AEAD associated data, from the start of the IKE header to the end of Total Fragments.
     pub(crate) associated_data: &'a [u8],
     /// IV, ciphertext and ICV.
     pub(crate) body: &'a [u8],

@@ -1,4 +1,4 @@
-//! The IKE header, 28 octets (RFC 7296 §3.1, RFC 9838 §4.1).
+//! The 28-byte IKE header (RFC 7296 §3.1, RFC 9838 §4.1).
 
 use super::error::{Field, ParseError, WriteError};
 use super::reader::Reader;
@@ -6,17 +6,17 @@ use super::registry::{ExchangeType, PayloadType};
 use super::spi::{IkeSpi, RekeySpi};
 use super::writer::at_most;
 
-/// Octets of the header.
+/// Length of the IKE header in bytes.
 pub const HEADER_LENGTH: usize = 28;
 
-/// Octets of the non-ESP marker in front of a message on port 4500 (RFC 3948 §2.2).
+/// The non-ESP marker that precedes IKE messages on port 4500 (RFC 3948 §2.2).
 pub const NON_ESP_MARKER: [u8; 4] = [0; 4];
 
-/// Version octet: major 2, minor 0.
+/// Version byte: major 2, minor 0.
 pub const VERSION: u8 = 0x20;
 
-/// Flags octet of the header. Unknown bits are kept as received, because a GSA_REKEY signature
-/// covers the octet as sent (RFC 9838 §2.4.1.1).
+/// Flags byte of the header. Unknown bits are kept as received, because a GSA_REKEY signature
+/// covers the byte as sent (RFC 9838 §2.4.1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Flags(pub u8);
 
@@ -26,36 +26,37 @@ impl Flags {
     /// The message is a response.
     pub const RESPONSE: Self = Self(0x20);
 
-    /// The flags of a message, by who sends it and what it is.
+    /// Creates flags with the given Initiator and Response bits.
     pub fn new(from_initiator: bool, response: bool) -> Self {
         let initiator = if from_initiator { 0x08 } else { 0 };
         let response = if response { 0x20 } else { 0 };
         Self(initiator | response)
     }
 
-    /// Whether the sender is the original initiator of the IKE SA.
+    /// Returns whether the sender is the original initiator of the IKE SA.
     pub fn is_initiator(self) -> bool {
         self.0 & Self::INITIATOR.0 != 0
     }
 
-    /// Whether the message is a response.
+    /// Returns whether the message is a response.
     pub fn is_response(self) -> bool {
         self.0 & Self::RESPONSE.0 != 0
     }
 }
 
-/// The IKE header. The Length field is not a member: writing computes it and parsing checks it.
+/// The IKE header. The Length field is not stored, but is computed when encoding and checked when
+/// parsing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// SPI chosen by the original initiator; in a GSA_REKEY the first half of the Rekey SA's SPI.
+    /// The original initiator's SPI. In a GSA_REKEY, this is the first half of the Rekey SA's SPI.
     pub initiator_spi: IkeSpi,
-    /// SPI chosen by the responder; in a GSA_REKEY the second half of the Rekey SA's SPI.
+    /// The responder's SPI. In a GSA_REKEY, this is the second half of the Rekey SA's SPI.
     pub responder_spi: IkeSpi,
     /// Type of the first payload.
     pub next_payload: PayloadType,
     /// Exchange type.
     pub exchange: ExchangeType,
-    /// Flags.
+    /// The header flags.
     pub flags: Flags,
     /// Message ID.
     pub message_id: u32,
@@ -67,12 +68,11 @@ impl Header {
         RekeySpi::from_halves(self.initiator_spi, self.responder_spi)
     }
 
-    /// Reads the header of a datagram (without non-ESP marker) and checks that its Length equals
-    /// the datagram's.
+    /// Parses the header of a datagram (without the non-ESP marker) and checks its Length field.
     ///
     /// # Errors
-    /// [`ParseError::Value`] for a major version other than 2, [`ParseError::Length`] when the Length
-    /// field disagrees with the datagram, [`ParseError::Truncated`] for fewer than 28 octets.
+    /// [`ParseError::Value`] for a major version other than 2, [`ParseError::Length`] if the Length
+    /// field does not match the datagram, [`ParseError::Truncated`] for fewer than 28 bytes.
     pub fn parse(datagram: &[u8]) -> Result<Self, ParseError> {
         let mut reader = Reader::new(datagram);
         let initiator_spi = IkeSpi(reader.array("initiator SPI")?);
@@ -96,10 +96,10 @@ impl Header {
         })
     }
 
-    /// The 28 octets of the header of a message of `length` octets in total.
+    /// Encodes the header for a message whose total size is `length` bytes.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when the length does not fit 32 bits.
+    /// [`WriteError::TooLong`] if the length does not fit in 32 bits.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
         at_most("length of the message", u32::MAX as usize, length)?;
         let mut octets = [0; HEADER_LENGTH];
@@ -113,10 +113,10 @@ impl Header {
     }
 }
 
-/// Reads the Length field of a header, which is the same in IKEv1.
+/// Reads the Length field of an IKEv2 or IKEv1 header and checks it against `datagram`.
 ///
 /// # Errors
-/// [`ParseError::Length`] when it is not the length of `datagram`, [`ParseError::Truncated`].
+/// [`ParseError::Length`] if the lengths differ, or [`ParseError::Truncated`].
 #[inline]
 pub fn check_length(reader: &mut Reader<'_>, datagram: &[u8]) -> Result<(), ParseError> {
     let field = reader.field("length of the message");

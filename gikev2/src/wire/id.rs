@@ -1,4 +1,5 @@
-//! Identification payloads IDi, IDr (RFC 7296 §3.5); the same value names a group in IDg.
+//! Identification payloads IDi and IDr (RFC 7296 §3.5). IDg uses the same format to identify a
+//! group.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,40 +9,41 @@ use super::reader::Reader;
 use super::registry::IdType;
 use super::writer::{Writer, at_most};
 
-/// Most octets of identification data accepted; a distinguished name is the longest kind in use.
+/// Maximum length of identification data in bytes. Distinguished names are the longest type in use.
 pub const LONGEST_IDENTIFICATION: usize = 1024;
 
-/// An identity: a type and its data. Equal means equal type and equal octets.
+/// An IKE identity. Two identities are equal if their types and bytes are identical.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identification {
-    /// Kind of identity.
+    /// The ID type.
     pub id_type: IdType,
-    /// Its octets, at most [`LONGEST_IDENTIFICATION`].
+    /// The identification data, at most [`MAX_IDENTIFICATION_LEN`] bytes.
     pub data: Vec<u8>,
 }
 
 impl Identification {
-    /// A fully-qualified domain name.
+    /// Creates an ID_FQDN identity.
     pub fn fqdn(name: &str) -> Self {
         Self::new(IdType::FQDN, name.as_bytes())
     }
 
-    /// A mail address.
+    /// Creates an ID_RFC822_ADDR (email address) identity.
     pub fn mail(address: &str) -> Self {
         Self::new(IdType::RFC822_ADDRESS, address.as_bytes())
     }
 
-    /// Opaque octets.
+    /// Creates an ID_KEY_ID identity from opaque bytes.
     pub fn key_id(data: &[u8]) -> Self {
         Self::new(IdType::KEY_ID, data)
     }
 
-    /// A group of our numbering: ID_KEY_ID with the number in network order (RFC 9838 §4.2).
+    /// Creates a group identity: an ID_KEY_ID that holds `group_id` in network byte order
+    /// (RFC 9838 §4.2).
     pub fn group(group_id: u32) -> Self {
         Self::new(IdType::KEY_ID, &group_id.to_be_bytes())
     }
 
-    /// An address.
+    /// Creates an IPv4 or IPv6 address identity.
     pub fn address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::new(IdType::IPV4_ADDRESS, &address.octets()),
@@ -49,12 +51,12 @@ impl Identification {
         }
     }
 
-    /// A distinguished name, DER.
+    /// Creates an identity from a DER-encoded distinguished name.
     pub fn distinguished_name(der: &[u8]) -> Self {
         Self::new(IdType::DER_ASN1_DN, der)
     }
 
-    /// Any type and data.
+    /// Creates an identity from a type and raw data.
     pub fn new(id_type: IdType, data: &[u8]) -> Self {
         Self {
             id_type,
@@ -62,12 +64,12 @@ impl Identification {
         }
     }
 
-    /// Whether it is an address, of either IP version.
+    /// Returns whether the identity is an IPv4 or IPv6 address.
     pub fn is_address(&self) -> bool {
         matches!(self.id_type, IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS)
     }
 
-    /// The group number, when the identity has the form made by [`Identification::group`].
+    /// Returns the group ID if the identity has the format that [`Identification::group`] creates.
     pub fn group_id(&self) -> Option<u32> {
         if self.id_type != IdType::KEY_ID {
             return None;
@@ -75,21 +77,22 @@ impl Identification {
         Some(u32::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
-    /// The payload without its generic header: type, three zero octets, data. This is IDi' and IDr' of
-    /// RFC 7296 §2.15.
+    /// Returns the payload body: the ID type, three zero bytes and the data. This is IDi' or IDr'
+    /// in RFC 7296 §2.15.
     pub fn body(&self) -> Vec<u8> {
         self.body_with([0; 3])
     }
 
-    /// The same as a peer sent it that has other reserved octets.
+    /// Returns the payload body with the given reserved bytes, to reproduce exactly what a peer
+    /// sent.
     pub(crate) fn body_with(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
 
-    /// Reads the content of an identification payload.
+    /// Parses the body of an identification payload.
     ///
     /// # Errors
-    /// [`ParseError`] when it is cut short, or its length is not that of its type.
+    /// [`ParseError`] if the body is truncated or its length is invalid for the ID type.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let id_type = IdType(reader.u8("identification type")?);
         reader.take("identification reserved", 3)?;
@@ -118,8 +121,8 @@ impl Identification {
 }
 
 impl fmt::Display for Identification {
-    /// Writes names as text when they are plain printable ASCII, everything else in hexadecimal, so that
-    /// a peer cannot put control characters into a log.
+    /// Formats printable ASCII names as text and other data as hex, so that a peer cannot inject
+    /// control characters into logs.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.id_type.name().unwrap_or("ID");
         if let Some(group) = self.group_id() {

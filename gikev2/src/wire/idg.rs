@@ -1,13 +1,12 @@
-//! The Group Identification payload IDg (RFC 9838 §4.2): the layout of an identification payload
-//! under its own payload type.
+//! The Group Identification payload IDg (RFC 9838 §4.2), which has the same layout as IDi and IDr.
 //!
-//! [`Identification`] is the value; this module holds what is particular to naming a group.
+//! Its value is an [`Identification`]. This module contains the group-specific validation.
 
 use super::id::Identification;
 use super::registry::IdType;
 
-/// Whether the identity may name a group: RFC 5374 §4.1.3.3 wants 4 to 255 octets for a KEY_ID, and
-/// RFC 9838 §4.2 does not expect the two ASN.1 kinds.
+/// Returns whether the identity is valid in IDg. RFC 5374 §4.1.3.3 requires 4 to 255 bytes for a
+/// KEY_ID, and RFC 9838 §4.2 does not expect the two ASN.1 types.
 pub fn names_a_group(identification: &Identification) -> bool {
     match identification.id_type {
         IdType::KEY_ID => (4..=255).contains(&identification.data.len()),

@@ -9,13 +9,14 @@ use super::registry::{GroupKeyBagAttributeType, MemberKeyBagAttributeType, Proto
 use super::spi::{RekeySpi, Spi};
 use super::writer::Writer;
 
-/// Most key bags accepted in one payload.
+/// Maximum number of key bags in a KD payload.
 pub const MOST_BAGS: usize = 512;
-/// Most attributes accepted in one key bag: a key tree rekey carries one WRAP_KEY per subtree.
+/// Maximum number of attributes in a key bag. An LKH rekey needs one WRAP_KEY per subtree.
 pub const MOST_KEYS: usize = 4096;
-/// Least and most octets of a wrapped key: RFC 5649 output, of up to 256 octets of key (RFC 9838 §4.4.2.1.2).
+/// Valid lengths of a wrapped key in bytes: the RFC 5649 output for keys of up to 256 bytes
+/// (RFC 9838 §4.4.2.1.2).
 const WRAPPED_LENGTHS: std::ops::RangeInclusive<usize> = 16..=264;
-/// Most octets of an AUTH_KEY; an RSA key of 8192 bits needs about 1060.
+/// Maximum length of an AUTH_KEY in bytes. An 8192-bit RSA key needs about 1060.
 const LONGEST_AUTH_KEY: usize = 2048;
 
 /// The KD payload.
@@ -36,49 +37,51 @@ pub enum KeyBag {
     Member(MemberKeyBag),
 }
 
-/// Keys of the Rekey SA (RFC 9838 §4.5.2): several SA_KEYs wrap the same keying material.
+/// The Group Key Bag of a Rekey SA (RFC 9838 §4.5.2). All of its SA_KEYs wrap the same keying
+/// material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RekeyKeyBag {
     /// SPI of the policy the key belongs to.
     pub spi: RekeySpi,
-    /// SA_KEY, at least one; Key ID 0.
+    /// One or more SA_KEY attributes, each with Key ID 0.
     pub sa_keys: Vec<WrappedKey>,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
-/// Key of a data SA (RFC 9838 §4.5.2).
+/// The Group Key Bag of a data SA (RFC 9838 §4.5.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataKeyBag {
     /// ESP or AH.
     pub protocol: ProtocolId,
     /// SPI of the policy the key belongs to.
     pub spi: Spi,
-    /// SA_KEY; Key ID 0 and KWK ID 0.
+    /// The SA_KEY attribute, with Key ID 0 and KWK ID 0.
     pub sa_key: WrappedKey,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
-/// What one member, or every member of a key tree, needs (RFC 9838 §4.5.3).
+/// The Member Key Bag: LKH keys, the rekey verification key and Sender-IDs (RFC 9838 §4.5.3).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberKeyBag {
-    /// WRAP_KEY: keys of the key tree; Key ID not 0.
+    /// WRAP_KEY: LKH keys, each with a non-zero Key ID.
     pub wrap_keys: Vec<WrappedKey>,
     /// AUTH_KEY: DER SubjectPublicKeyInfo that verifies GSA_REKEY messages.
     pub auth_key: Option<Vec<u8>>,
     /// GM_SENDER_ID: Sender-IDs for this member's exclusive use.
     pub sender_ids: Vec<u32>,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
 /// A key encrypted with another key (RFC 9838 §4.5.4).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct WrappedKey {
-    /// 0 for SA keying material, otherwise the ID of a key of the tree.
+    /// The Key ID: 0 for SA keying material, otherwise the ID of an LKH key.
     pub key_id: u32,
-    /// 0 for the default KWK (GSK_w of the SA carrying the message), otherwise the ID of the wrapping key.
+    /// The ID of the wrapping key, or 0 for the default KWK (GSK_w of the SA that carries the
+    /// message).
     pub kwk_id: u32,
     /// Output of the key wrap algorithm.
     pub encrypted: Vec<u8>,
@@ -109,7 +112,7 @@ impl WrappedKey {
 }
 
 impl KeyDownload {
-    /// The Rekey SA's bag.
+    /// Returns the Rekey SA's key bag, if any.
     pub fn rekey(&self) -> Option<&RekeyKeyBag> {
         self.bags.iter().find_map(|bag| match bag {
             KeyBag::Rekey(bag) => Some(bag),
@@ -117,7 +120,7 @@ impl KeyDownload {
         })
     }
 
-    /// The data SAs' bags.
+    /// Returns the key bags of the data SAs.
     pub fn data(&self) -> impl Iterator<Item = &DataKeyBag> {
         self.bags.iter().filter_map(|bag| match bag {
             KeyBag::Data(bag) => Some(bag),
@@ -125,7 +128,7 @@ impl KeyDownload {
         })
     }
 
-    /// The Member Key Bag.
+    /// Returns the Member Key Bag, if any.
     pub fn member(&self) -> Option<&MemberKeyBag> {
         self.bags.iter().find_map(|bag| match bag {
             KeyBag::Member(bag) => Some(bag),
@@ -133,12 +136,13 @@ impl KeyDownload {
         })
     }
 
-    /// The WRAP_KEYs of the Member Key Bag, if there is one.
+    /// Returns the WRAP_KEYs of the Member Key Bag, or an empty slice if the bag is absent.
     pub(crate) fn wrap_keys(&self) -> &[WrappedKey] {
         self.member().map_or(&[], |bag| &bag.wrap_keys)
     }
 
-    /// Reads the content of the payload: structure only; whoever uses it checks the rules.
+    /// Parses the payload body. Only the structure is checked, so the caller must validate the
+    /// keys.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut download = Self::default();
         while !reader.is_empty() {
@@ -309,7 +313,7 @@ impl MemberKeyBag {
     }
 }
 
-/// A Sender-ID of one to four octets: RFC 9838 §4.5.3.3 does not fix the width.
+/// Parses a Sender-ID of one to four bytes. RFC 9838 §4.5.3.3 does not specify a fixed width.
 fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
     let mut value = attribute.long("GM_SENDER_ID")?;
     if !(1..=4).contains(&value.remaining()) {

@@ -5,12 +5,12 @@ use super::reader::Reader;
 use super::registry::KeyExchangeMethod;
 use super::writer::Writer;
 
-/// A public value of a key exchange method; for ML-KEM the encapsulation key or the ciphertext.
+/// A KE payload. For ML-KEM, the public value is the encapsulation key or the ciphertext.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyExchange {
-    /// The method the data belongs to.
+    /// The key exchange method.
     pub method: KeyExchangeMethod,
-    /// The public value; its length is fixed by the method and checked where it is used.
+    /// The public value. Its length depends on the method and is checked during the key exchange.
     pub data: Vec<u8>,
 }
 

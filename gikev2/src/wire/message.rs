@@ -1,4 +1,5 @@
-//! Whole messages: the header, the payloads unencrypted, and the encrypted payload at the end.
+//! Complete IKE messages: the header, any unencrypted payloads, and an optional final encrypted
+//! payload.
 
 use super::encrypted::{EncryptedPayload, check_body};
 use super::error::{ParseError, WriteError};
@@ -9,31 +10,31 @@ use super::private::PrivateUse;
 use super::reader::Reader;
 use super::registry::PayloadType;
 
-/// A received message; what is encrypted is not opened yet.
+/// A received IKE message whose encrypted payload has not been decrypted yet.
 #[derive(Debug, Clone)]
 pub struct Message<'a> {
-    /// The header.
+    /// The IKE header.
     pub header: Header,
     /// Unencrypted payloads, in order.
     pub clear: Vec<Payload>,
-    /// The encrypted payload, always the last.
+    /// The SK or SKF payload, which is always last in the message.
     pub protected: Option<Protected<'a>>,
 }
 
-/// The encrypted end of a message.
+/// The encrypted payload at the end of a message.
 #[derive(Debug, Clone, Copy)]
 pub enum Protected<'a> {
-    /// SK: the whole inner chain.
+    /// An SK payload, which holds the complete inner payload chain.
     Whole(EncryptedPayload<'a>),
-    /// SKF: a part of the inner chain.
+    /// An SKF payload, which holds one fragment of the inner payload chain.
     Fragment(EncryptedFragment<'a>),
 }
 
 impl<'a> Message<'a> {
-    /// Reads a datagram (without non-ESP marker).
+    /// Parses a datagram, without the non-ESP marker.
     ///
     /// # Errors
-    /// [`ParseError`] naming the field at fault.
+    /// A [`ParseError`] that identifies the invalid field.
     pub fn parse(datagram: &'a [u8]) -> Result<Self, ParseError> {
         let header = Header::parse(datagram)?;
         let mut reader = Reader::new(datagram);
@@ -45,7 +46,8 @@ impl<'a> Message<'a> {
                 PayloadType::ENCRYPTED => None,
                 PayloadType::ENCRYPTED_FRAGMENT => Some(parse_numbers(&mut step.body)?),
                 _ => {
-                    // No payload unencrypted has attributes of ours.
+                    // Unencrypted payloads have no private attributes, so the `PrivateUse` value
+                    // does not matter.
                     clear.extend(Payload::parse(step, PrivateUse::Ours)?);
                     return Ok(());
                 }
@@ -79,11 +81,11 @@ impl<'a> Message<'a> {
     }
 }
 
-/// A message whose payloads are all unencrypted: IKE_SA_INIT, and notifications about unknown SAs. The header's Next Payload
-/// is set here.
+/// Encodes an unencrypted message, such as IKE_SA_INIT or a notification about an unknown SA. Sets
+/// the header's Next Payload field.
 ///
 /// # Errors
-/// [`WriteError`] naming the field that does not fit.
+/// A [`WriteError`] that identifies the field that cannot be encoded.
 pub fn write_clear(header: &Header, payloads: &[Payload]) -> Result<Vec<u8>, WriteError> {
     let chain = Chain::write(payloads)?;
     let header = Header {

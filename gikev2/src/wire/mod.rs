@@ -1,9 +1,8 @@
-//! Bytes to values and back: the IKEv2 header and payloads (RFC 7296 §3) and those of G-IKEv2
+//! Parsing and encoding of the IKEv2 header and payloads (RFC 7296 §3) and the G-IKEv2 payloads
 //! (RFC 9838 §4).
 //!
-//! Parsing is strict about structure and bounded in size; it never decides what a value means
-//! for the protocol. Writing refuses a value that does not fit its length field instead of
-//! truncating it.
+//! Parsers enforce structure and size limits but do not interpret values. Encoders return an error
+//! instead of truncating a value that does not fit its length field.
 
 pub mod access_list;
 pub mod attribute;

@@ -4,10 +4,10 @@ use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::writer::Writer;
 
-/// Octets of the nonces we send.
+/// Length of locally generated nonces in bytes.
 pub const NONCE_LENGTH: usize = 32;
 
-/// A nonce, 16 to 256 octets (RFC 7296 §2.10).
+/// A nonce, 16 to 256 bytes (RFC 7296 §2.10).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Nonce(pub Vec<u8>);
 

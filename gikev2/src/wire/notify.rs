@@ -6,21 +6,21 @@ use super::registry::{HashAlgorithmId, NotifyType, PayloadType, ProtocolId};
 use super::spi::Spi;
 use super::writer::{Writer, length_u8};
 
-/// A notification.
+/// A Notify payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notify {
-    /// Protocol of the SPI; [`ProtocolId::NONE`] without one.
+    /// The protocol of the SPI, or [`ProtocolId::NONE`] if there is no SPI.
     pub protocol: ProtocolId,
-    /// SPI; empty for notifications about the IKE SA.
+    /// The SPI, which is empty for notifications about the IKE SA.
     pub spi: Vec<u8>,
-    /// Message type.
+    /// The Notify Message Type.
     pub notify_type: NotifyType,
     /// Notification data.
     pub data: Vec<u8>,
 }
 
 impl Notify {
-    /// A notification about the IKE SA, with data.
+    /// Creates a notification about the IKE SA with the given data.
     pub fn new(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             protocol: ProtocolId::NONE,
@@ -30,17 +30,17 @@ impl Notify {
         }
     }
 
-    /// A notification about the IKE SA, without data.
+    /// Creates a notification about the IKE SA with no data.
     pub fn empty(notify_type: NotifyType) -> Self {
         Self::new(notify_type, &[])
     }
 
-    /// UNSUPPORTED_CRITICAL_PAYLOAD naming the type (RFC 7296 §2.5).
+    /// Creates an UNSUPPORTED_CRITICAL_PAYLOAD notification for `payload_type` (RFC 7296 §2.5).
     pub fn unsupported_critical_payload(payload_type: PayloadType) -> Self {
         Self::new(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, &[payload_type.0])
     }
 
-    /// The answer to a request that cannot be parsed.
+    /// Creates the error notification for a request that failed to parse.
     pub(crate) fn malformed(error: ParseError) -> Self {
         match error {
             ParseError::UnsupportedCriticalPayload { payload_type } => {
@@ -50,7 +50,7 @@ impl Notify {
         }
     }
 
-    /// SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
+    /// Creates a SIGNATURE_HASH_ALGORITHMS notification (RFC 7427 §4).
     pub fn signature_hash_algorithms(hashes: &[HashAlgorithmId]) -> Self {
         let data: Vec<u8> = hashes
             .iter()
@@ -59,8 +59,8 @@ impl Notify {
         Self::new(NotifyType::SIGNATURE_HASH_ALGORITHMS, &data)
     }
 
-    /// The hash algorithms a SIGNATURE_HASH_ALGORITHMS notification lists; `None` for other types or an
-    /// odd length.
+    /// Returns the algorithms in a SIGNATURE_HASH_ALGORITHMS notification, or `None` for other
+    /// types or odd-length data.
     pub fn hash_algorithms(&self) -> Option<Vec<HashAlgorithmId>> {
         let (hashes, rest) = self.data.as_chunks::<2>();
         let hashes = hashes.iter().copied().map(u16::from_be_bytes);
@@ -68,30 +68,33 @@ impl Notify {
             .then(|| hashes.map(HashAlgorithmId).collect())
     }
 
-    /// GROUP_SENDER asking for a number of Sender-IDs (RFC 9838 §4.7.4).
+    /// Creates a GROUP_SENDER notification that requests the given number of Sender-IDs
+    /// (RFC 9838 §4.7.4).
     pub fn group_sender(sender_ids: u32) -> Self {
         Self::new(NotifyType::GROUP_SENDER, &sender_ids.to_be_bytes())
     }
 
-    /// Ours, GETVPN_TRAFFIC_KEYS_USED: data SAs with which the member sealed nearly as much as the policy allows.
+    /// Creates the private GETVPN_TRAFFIC_KEYS_USED notification, which lists data SAs on which the
+    /// member is close to the policy's usage limit.
     pub fn traffic_keys_used(spis: &[Spi]) -> Self {
         let data: Vec<u8> = spis.iter().flat_map(|spi| spi.0.to_be_bytes()).collect();
         Self::new(NotifyType::GETVPN_TRAFFIC_KEYS_USED, &data)
     }
 
-    /// The data as SPIs of data SAs, if its length allows that.
+    /// Parses the data as a list of data SA SPIs. Returns `None` unless its length is a multiple of
+    /// four.
     pub fn data_spis(&self) -> Option<Vec<Spi>> {
         let (spis, rest) = self.data.as_chunks::<4>();
         let spis = spis.iter().copied().map(u32::from_be_bytes);
         rest.is_empty().then(|| spis.map(Spi).collect())
     }
 
-    /// The data as four octets in network order, if it has that length.
+    /// Returns the data as a big-endian `u32`, if it is exactly four bytes long.
     pub fn data_u32(&self) -> Option<u32> {
         Some(u32::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
-    /// The data as eight octets in network order, if it has that length.
+    /// Returns the data as a big-endian `u64`, if it is exactly eight bytes long.
     pub fn data_u64(&self) -> Option<u64> {
         Some(u64::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }

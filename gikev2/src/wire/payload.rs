@@ -1,5 +1,5 @@
-//! The payload chain: generic payload headers (RFC 7296 §3.2), dispatch by type, and the
-//! critical-bit rule for types we do not know (RFC 7296 §2.5).
+//! Payload chains: generic payload headers (RFC 7296 §3.2), dispatch by type, and critical bit
+//! handling for unknown types (RFC 7296 §2.5).
 
 use std::ops::Range;
 
@@ -23,57 +23,58 @@ use super::ts::{self, TrafficSelector};
 use super::vendor_id::VendorId;
 use super::writer::{Writer, at_most};
 
-/// Octets of the generic payload header.
+/// Length of the generic payload header in bytes.
 pub const PAYLOAD_HEADER_LENGTH: usize = 4;
 
-/// Most payloads accepted in one chain.
+/// Maximum number of payloads in a chain.
 pub const MOST_PAYLOADS: usize = 128;
 
-/// Critical bit of the second octet of the generic header.
+/// Critical bit of the second byte of the generic header.
 const CRITICAL: u8 = 0x80;
 
-/// A payload we know. Others are skipped, or refuse the message when they are critical.
+/// A supported payload. Unknown payloads are skipped, unless they are critical, in which case the
+/// message is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
-    /// SA, or in GSA_AUTH and GSA_REGISTRATION SAg.
+    /// Security Association (SA), or SAg in GSA_AUTH and GSA_REGISTRATION.
     SecurityAssociation(SecurityAssociation),
-    /// KE.
+    /// Key Exchange (KE).
     KeyExchange(KeyExchange),
-    /// IDi.
+    /// Initiator identification (IDi).
     IdentificationInitiator(Identification),
-    /// IDr.
+    /// Responder identification (IDr).
     IdentificationResponder(Identification),
-    /// CERT.
+    /// Certificate (CERT).
     Certificate(Certificate),
-    /// CERTREQ.
+    /// Certificate Request (CERTREQ).
     CertificateRequest(CertificateRequest),
-    /// AUTH.
+    /// Authentication (AUTH).
     Authentication(Authentication),
-    /// Ni, Nr.
+    /// Nonce (Ni or Nr).
     Nonce(Nonce),
-    /// N.
+    /// Notify (N).
     Notify(Notify),
-    /// D.
+    /// Delete (D).
     Delete(Delete),
-    /// V.
+    /// Vendor ID (V).
     VendorId(VendorId),
-    /// TSi.
+    /// Initiator traffic selectors (TSi).
     TrafficSelectorsInitiator(Vec<TrafficSelector>),
-    /// TSr.
+    /// Responder traffic selectors (TSr).
     TrafficSelectorsResponder(Vec<TrafficSelector>),
-    /// IDg.
+    /// Group Identification (IDg).
     GroupIdentification(Identification),
-    /// GSA.
+    /// Group Security Association (GSA).
     GroupSecurityAssociation(GroupSecurityAssociation),
-    /// KD.
+    /// Key Download (KD).
     KeyDownload(KeyDownload),
 }
 
-/// A written or decrypted payload chain, with the type of its first payload. It may hold wrapped keys and
-/// identities, so its octets are erased when it is dropped.
+/// An encoded plaintext payload chain and the type of its first payload. Zeroized on drop, because
+/// it may hold wrapped keys and identities.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Chain {
-    /// Type of the first payload; [`PayloadType::NONE`] when the chain is empty.
+    /// Type of the first payload, or [`PayloadType::NONE`] if the chain is empty.
     pub first: PayloadType,
     /// The payloads with their generic headers.
     pub octets: Zeroizing<Vec<u8>>,
@@ -90,10 +91,11 @@ impl std::fmt::Debug for Chain {
 }
 
 impl Chain {
-    /// Writes payloads in order. The critical bit is never set: we send no payload that a peer of these RFCs does not know.
+    /// Encodes `payloads` in order. The critical bit is never set, because every conforming peer
+    /// knows these payload types.
     ///
     /// # Errors
-    /// [`WriteError`] naming the field that does not fit.
+    /// A [`WriteError`] that identifies the field that cannot be encoded.
     pub fn write(payloads: &[Payload]) -> Result<Self, WriteError> {
         at_most("payloads", MOST_PAYLOADS, payloads.len())?;
         let mut writer = Writer::new();
@@ -107,18 +109,18 @@ impl Chain {
         })
     }
 
-    /// Reads the payloads. Offsets in errors count from the first octet of the chain.
+    /// Parses the payloads. Error offsets are relative to the start of the chain.
     ///
     /// # Errors
-    /// [`ParseError`], among others for a critical payload we do not know.
+    /// [`ParseError`], for example for an unknown critical payload.
     pub fn parse(&self) -> Result<Vec<Payload>, ParseError> {
         self.parse_from(PrivateUse::Ours)
     }
 
-    /// As [`Self::parse`], for a peer with these private-use numbers.
+    /// Parses the payloads, interpreting private-use numbers according to `private`.
     ///
     /// # Errors
-    /// [`ParseError`], as [`Self::parse`].
+    /// [`ParseError`], as for [`Self::parse`].
     pub fn parse_from(&self, private: PrivateUse) -> Result<Vec<Payload>, ParseError> {
         let mut payloads = Vec::new();
         walk(self.first, Reader::new(&self.octets), |step| {
@@ -128,11 +130,11 @@ impl Chain {
         Ok(payloads)
     }
 
-    /// The three reserved octets of the identification payload of this type, as they were sent. They mean nothing, but a proof
-    /// covers them (RFC 7296 §2.15).
+    /// Returns the three reserved bytes of the given ID payload as they were sent. They have no
+    /// meaning, but AUTH covers them (RFC 7296 §2.15).
     pub(crate) fn reserved_of(&self, identification: PayloadType) -> [u8; 3] {
         let mut found = [0; 3];
-        // What cannot be walked has been refused when it was parsed.
+        // Ignore errors, because a malformed chain was already rejected during parsing.
         let _ = walk(self.first, Reader::new(&self.octets), |mut step| {
             if step.payload_type == identification
                 && let [_, a, b, c, ..] = step.body.take_rest()
@@ -144,11 +146,12 @@ impl Chain {
         found
     }
 
-    /// Where the signature value of the chain's AUTH payload is (RFC 9838 §2.4.1.1 zeroes it while signing
-    /// and verifying); `None` when there is no AUTH payload with method 14.
+    /// Returns the byte range of the AUTH payload's signature, which is zeroed for signing and
+    /// verification (RFC 9838 §2.4.1.1). Returns `None` if there is no Digital Signature
+    /// (method 14) AUTH payload.
     ///
     /// # Errors
-    /// [`ParseError`] when the chain cannot be walked, or has two AUTH payloads.
+    /// [`ParseError`] if the chain is malformed or has two AUTH payloads.
     pub fn signature_range(&self) -> Result<Option<Range<usize>>, ParseError> {
         let mut found = None;
         let mut seen = false;
@@ -171,17 +174,17 @@ impl Chain {
     }
 }
 
-/// One payload of a chain before its content is read.
+/// A payload whose body has not been parsed yet.
 pub(crate) struct Step<'a> {
     pub(crate) payload_type: PayloadType,
-    /// Type of the payload after this one; for SK and SKF the type of the first payload inside.
+    /// Type of the next payload. For SK and SKF, this is the type of the first inner payload.
     pub(crate) next: PayloadType,
-    /// The octet with the critical bit, as received.
+    /// The flags byte as received, including the critical bit.
     pub(crate) flags: u8,
     pub(crate) body: Reader<'a>,
 }
 
-/// Calls `visit` for each payload of the chain, to the end. An SK or SKF payload ends the chain.
+/// Calls `visit` for each payload in the chain. An SK or SKF payload terminates the chain.
 pub(crate) fn walk<'a>(
     first: PayloadType,
     mut reader: Reader<'a>,
@@ -212,12 +215,12 @@ pub(crate) fn walk<'a>(
 }
 
 impl Payload {
-    /// A notification about the IKE SA, without data.
+    /// Creates a Notify payload about the IKE SA with no data.
     pub(crate) fn notification(notify_type: NotifyType) -> Self {
         Self::Notify(Notify::empty(notify_type))
     }
 
-    /// The payload's type.
+    /// Returns the payload type.
     pub fn payload_type(&self) -> PayloadType {
         match self {
             Self::SecurityAssociation(_) => PayloadType::SECURITY_ASSOCIATION,
@@ -239,7 +242,7 @@ impl Payload {
         }
     }
 
-    /// Reads the content of one payload; `None` for an unknown one that may be skipped.
+    /// Parses a payload body. Returns `None` for an unknown, non-critical payload.
     pub(crate) fn parse(
         mut step: Step<'_>,
         private: PrivateUse,
@@ -291,7 +294,7 @@ impl Payload {
         Ok(Some(payload))
     }
 
-    /// Writes the content of the payload.
+    /// Encodes the payload body.
     fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         match self {
             Self::SecurityAssociation(value) => value.write(writer)?,
@@ -316,7 +319,7 @@ impl Payload {
     }
 }
 
-/// Type of the first payload, for the header in front of the chain.
+/// Returns the type of the first payload, for the preceding Next Payload field.
 fn first_type(payloads: &[Payload]) -> PayloadType {
     payloads
         .first()

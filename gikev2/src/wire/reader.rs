@@ -1,9 +1,9 @@
-//! A bounded reader: every step says which field it reads and stays inside its parent.
+//! A bounds-checked reader whose errors identify the field being read.
 
 use super::error::{Field, ParseError};
 
-/// Reads a slice from front to back. A reader made by [`Reader::sub`] cannot see past its own
-/// end, so no nested structure can reach into what follows its parent.
+/// A sequential reader over a byte slice. A reader created by [`Reader::sub_reader`] is limited to
+/// its own range, so a nested structure cannot read past its parent.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -11,12 +11,12 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `bytes`, whose first octet is reported as offset 0 in errors.
+    /// Creates a reader over `bytes`, with error offsets starting at 0.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self::at(bytes, 0)
     }
 
-    /// Reads `bytes`, whose first octet is reported as `offset` in errors.
+    /// Creates a reader over `bytes`, with error offsets starting at `offset`.
     pub fn at(bytes: &'a [u8], offset: usize) -> Self {
         Self {
             rest: bytes,
@@ -24,27 +24,27 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Offset of the next octet.
+    /// Returns the offset of the next byte.
     pub fn offset(&self) -> usize {
         self.offset
     }
 
-    /// The field `name` that starts at the next octet, for errors.
+    /// Returns a `Field` named `name` at the current offset, for error reporting.
     pub fn field(&self, name: &'static str) -> Field {
         Field::at(name, self.offset)
     }
 
-    /// Octets not read yet.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// Whether everything was read.
+    /// Returns whether all bytes have been read.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// Reads `length` octets.
+    /// Reads `length` bytes.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] when fewer remain.
@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    /// Reads all that remains.
+    /// Reads all remaining bytes.
     pub fn take_rest(&mut self) -> &'a [u8] {
         let taken = self.rest;
         self.offset = self.offset.saturating_add(taken.len());
@@ -70,16 +70,16 @@ impl<'a> Reader<'a> {
         taken
     }
 
-    /// A reader for the next `length` octets, which this reader then has behind it.
+    /// Consumes the next `length` bytes and returns a reader over them.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when fewer remain.
+    /// [`ParseError::Truncated`] if fewer bytes remain.
     pub fn sub(&mut self, field: &'static str, length: usize) -> Result<Reader<'a>, ParseError> {
         let offset = self.offset;
         Ok(Reader::at(self.take(field, length)?, offset))
     }
 
-    /// Reads a fixed number of octets.
+    /// Reads a fixed number of bytes.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] when fewer remain.
@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
         Ok(octets)
     }
 
-    /// Reads one octet.
+    /// Reads one byte.
     ///
     /// # Errors
     /// [`ParseError::Truncated`] when none remains.
@@ -97,28 +97,28 @@ impl<'a> Reader<'a> {
         self.array(field).map(u8::from_be_bytes)
     }
 
-    /// Reads two octets in network order.
+    /// Reads a big-endian `u16`.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when fewer remain.
+    /// [`ParseError::Truncated`] if fewer than two bytes remain.
     pub fn u16(&mut self, field: &'static str) -> Result<u16, ParseError> {
         self.array(field).map(u16::from_be_bytes)
     }
 
-    /// Reads four octets in network order.
+    /// Reads a big-endian `u32`.
     ///
     /// # Errors
-    /// [`ParseError::Truncated`] when fewer remain.
+    /// [`ParseError::Truncated`] if fewer than four bytes remain.
     pub fn u32(&mut self, field: &'static str) -> Result<u32, ParseError> {
         self.array(field).map(u32::from_be_bytes)
     }
 
-    /// Reads the 2-octet length of a payload, policy or key bag, which also counts itself and the two octets ahead of it
-    /// (RFC 7296 §3.2), and returns a reader for what follows the length field.
+    /// Reads the 2-byte length of a payload, policy or key bag and returns a reader over its body.
+    /// The length includes the 4-byte header (RFC 7296 §3.2).
     ///
     /// # Errors
-    /// [`ParseError::Length`] when the length does not even cover itself,
-    /// [`ParseError::Truncated`] when it reaches past the parent.
+    /// [`ParseError::Length`] if the length is less than 4, [`ParseError::Truncated`] if the body
+    /// extends past the enclosing structure.
     pub fn length_prefixed(&mut self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         let start = self.field(field);
         let found = usize::from(self.u16(field)?);
@@ -128,10 +128,10 @@ impl<'a> Reader<'a> {
         self.sub(field, length)
     }
 
-    /// Ends the structure.
+    /// Checks that all bytes have been read.
     ///
     /// # Errors
-    /// [`ParseError::Length`] when octets remain.
+    /// [`ParseError::Length`] if there are trailing bytes.
     pub fn finish(self, field: &'static str) -> Result<(), ParseError> {
         if self.rest.is_empty() {
             return Ok(());

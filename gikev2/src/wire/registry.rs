@@ -1,7 +1,7 @@
-//! Numbers assigned by IANA for IKEv2 and G-IKEv2, as open newtypes: an unknown number is a
-//! value like any other, and whoever uses it decides what to do with it.
+//! IANA-assigned numbers for IKEv2 and G-IKEv2. The newtypes can hold unknown values, which the
+//! caller must handle.
 
-/// Declares an open number type with named constants.
+/// Declares an integer newtype with named constants for the known values.
 #[macro_export]
 macro_rules! registry {
     ($(#[$meta:meta])* $name:ident($repr:ty) { $($(#[$item:meta])* $constant:ident = $value:expr, $text:literal;)* }) => {
@@ -13,7 +13,7 @@ macro_rules! registry {
             $($(#[$item])* #[doc = concat!("`", stringify!($value), "` ", $text, ".")]
             pub const $constant: Self = Self($value);)*
 
-            /// The registered name, if this implementation knows the number.
+            /// Returns the registered name, or `None` for an unknown value.
             pub fn name(self) -> Option<&'static str> {
                 match self {
                     $(Self::$constant => Some($text),)*
@@ -201,7 +201,7 @@ registry! {
 }
 
 registry! {
-    /// GSA attribute type (RFC 9838 §4.4.2.2); from 16384 on, ours.
+    /// GSA attribute type (RFC 9838 §4.4.2.2). Values from 16384 are getvpn private attributes.
     GsaAttributeType(u16) {
         KEY_LIFETIME = 1, "GSA_KEY_LIFETIME";
         INITIAL_MESSAGE_ID = 2, "GSA_INITIAL_MESSAGE_ID";
@@ -215,7 +215,8 @@ registry! {
 }
 
 registry! {
-    /// Group-wide policy attribute type (RFC 9838 §4.4.3.1); from 16384 on, ours.
+    /// Group-wide policy attribute type (RFC 9838 §4.4.3.1). Values from 16384 are getvpn private
+    /// attributes.
     GroupWideAttributeType(u16) {
         ACTIVATION_TIME_DELAY = 1, "GWP_ATD";
         DEACTIVATION_TIME_DELAY = 2, "GWP_DTD";
@@ -300,7 +301,7 @@ registry! {
 }
 
 registry! {
-    /// Notify message type (RFC 7296 §3.10.1, RFC 9838 §4.7). Below 16384: errors.
+    /// Notify message type (RFC 7296 §3.10.1, RFC 9838 §4.7). Values below 16384 are errors.
     NotifyType(u16) {
         UNSUPPORTED_CRITICAL_PAYLOAD = 1, "UNSUPPORTED_CRITICAL_PAYLOAD";
         INVALID_IKE_SPI = 4, "INVALID_IKE_SPI";
@@ -339,14 +340,14 @@ registry! {
 }
 
 impl NotifyType {
-    /// Whether the notification reports an error (RFC 7296 §3.10.1).
+    /// Returns whether this is an error notification type (RFC 7296 §3.10.1).
     pub fn is_error(self) -> bool {
         self.0 < 16384
     }
 }
 
 impl KeyWrapId {
-    /// Octets of the key wrap key (RFC 9838 §4.4.2.1.2); `None` for algorithms whose key length we do not know.
+    /// Returns the key wrap key length in bytes (RFC 9838 §4.4.2.1.2), or `None` if it is unknown.
     pub fn key_length(self) -> Option<usize> {
         match self {
             Self::KW_5649_128 => Some(16),
@@ -358,7 +359,8 @@ impl KeyWrapId {
 }
 
 impl TransformType {
-    /// The number 1 to 7 of an Additional Key Exchange (RFC 9370), or `None` for other types.
+    /// Returns the number (1 to 7) of an Additional Key Exchange type (RFC 9370), or `None` for
+    /// other types.
     pub fn additional_key_exchange(self) -> Option<u8> {
         match self.0 {
             6..=12 => self.0.checked_sub(5),

@@ -9,40 +9,41 @@ use super::registry::{
 };
 use super::writer::{Writer, length_u8};
 
-/// Most proposals accepted in one payload.
+/// Maximum number of proposals in an SA payload.
 pub const MOST_PROPOSALS: usize = 32;
-/// Most transforms accepted in one proposal or policy.
+/// Maximum number of transforms in a proposal or policy.
 pub const MOST_TRANSFORMS: usize = 64;
-/// Most attributes accepted in one transform.
+/// Maximum number of attributes in a transform.
 const MOST_TRANSFORM_ATTRIBUTES: usize = 8;
 
-/// Last Substruc of every proposal but the last.
+/// The Last Substruc value indicating that more proposals follow.
 const MORE_PROPOSALS: u8 = 2;
-/// Last Substruc of every transform but the last.
+/// The Last Substruc value indicating that more transforms follow.
 const MORE_TRANSFORMS: u8 = 3;
 
-/// A Security Association payload: an offer, an answer, or (as SAg) a list of capabilities.
+/// A Security Association payload: offered proposals, the selected proposal, or a member's
+/// capabilities (SAg).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecurityAssociation {
     /// The proposals, in order of preference.
     pub proposals: Vec<Proposal>,
 }
 
-/// One proposal.
+/// A proposal in an SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Proposal number; in SAg it links proposals into sets (RFC 9838 §2.3.3).
+    /// The proposal number. In SAg, proposals with the same number form a set (RFC 9838 §2.3.3).
     pub number: u8,
-    /// Protocol.
+    /// The security protocol.
     pub protocol: ProtocolId,
-    /// SPI: empty for the initial IKE SA and in SAg, 8 octets when an IKE SA is rekeyed.
+    /// SPI: empty for the initial IKE SA and in SAg, 8 bytes when an IKE SA is rekeyed.
     pub spi: Vec<u8>,
-    /// Transforms; several of one type are alternatives.
+    /// The transforms. Multiple transforms of the same type are alternatives.
     pub transforms: Vec<Transform>,
 }
 
 impl Proposal {
-    /// A proposal without SPI.
+    /// Creates a proposal with no SPI.
     pub fn new(number: u8, protocol: ProtocolId, transforms: Vec<Transform>) -> Self {
         Self {
             number,
@@ -52,7 +53,7 @@ impl Proposal {
         }
     }
 
-    /// The transforms of one type.
+    /// Returns the transforms of the given type.
     pub fn of_type(&self, transform_type: TransformType) -> impl Iterator<Item = &Transform> {
         self.transforms
             .iter()
@@ -60,19 +61,19 @@ impl Proposal {
     }
 }
 
-/// One transform: an algorithm with its parameters.
+/// A transform: an algorithm and its attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transform {
-    /// What the algorithm is for.
+    /// The transform type, such as encryption or PRF.
     pub transform_type: TransformType,
-    /// Transform ID, in the number space of the type.
+    /// The transform ID, whose meaning depends on the transform type.
     pub id: u16,
     /// Attributes, for example Key Length.
     pub attributes: Vec<Attribute>,
 }
 
 impl Transform {
-    /// A transform without attributes.
+    /// Creates a transform with no attributes.
     pub fn new(transform_type: TransformType, id: u16) -> Self {
         Self {
             transform_type,
@@ -81,8 +82,8 @@ impl Transform {
         }
     }
 
-    /// An encryption algorithm; `key_bits` is the Key Length attribute, required for AES and not used
-    /// for ChaCha20-Poly1305 (RFC 7634 §4).
+    /// Creates an encryption transform. `key_bits` is the Key Length attribute, which AES requires
+    /// and ChaCha20-Poly1305 omits (RFC 7634 §4).
     pub fn encryption(id: EncryptionId, key_bits: Option<u16>) -> Self {
         let mut transform = Self::new(TransformType::ENCRYPTION, id.0);
         transform
@@ -94,37 +95,38 @@ impl Transform {
         transform
     }
 
-    /// A pseudorandom function.
+    /// Creates a PRF transform.
     pub fn prf(id: PrfId) -> Self {
         Self::new(TransformType::PSEUDORANDOM_FUNCTION, id.0)
     }
 
-    /// An integrity algorithm.
+    /// Creates an integrity transform.
     pub fn integrity(id: IntegrityId) -> Self {
         Self::new(TransformType::INTEGRITY, id.0)
     }
 
-    /// The key exchange method of IKE_SA_INIT.
+    /// Creates a transform for the IKE_SA_INIT key exchange method.
     pub fn key_exchange(method: KeyExchangeMethod) -> Self {
         Self::new(TransformType::KEY_EXCHANGE, method.0)
     }
 
-    /// The first additional key exchange (RFC 9370).
+    /// Creates an Additional Key Exchange 1 transform (RFC 9370).
     pub fn additional_key_exchange(method: KeyExchangeMethod) -> Self {
         Self::new(TransformType::ADDITIONAL_KEY_EXCHANGE_1, method.0)
     }
 
-    /// What the Sequence Number field of ESP means (RFC 9838 §4.4.2.1.3).
+    /// Creates a Sequence Numbers transform, which defines how ESP sequence numbers are used
+    /// (RFC 9838 §4.4.2.1.3).
     pub fn sequence_numbers(id: SequenceNumbersId) -> Self {
         Self::new(TransformType::SEQUENCE_NUMBERS, id.0)
     }
 
-    /// A key wrap algorithm (RFC 9838 §4.4.2.1.2).
+    /// Creates a Key Wrap Algorithm transform (RFC 9838 §4.4.2.1.2).
     pub fn key_wrap(id: KeyWrapId) -> Self {
         Self::new(TransformType::KEY_WRAP, id.0)
     }
 
-    /// GCAUTH Implicit (RFC 9838 §4.4.2.1.1).
+    /// Creates a GCAUTH transform for implicit authentication (RFC 9838 §4.4.2.1.1).
     pub fn implicit_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
@@ -132,7 +134,8 @@ impl Transform {
         )
     }
 
-    /// GCAUTH Digital Signature with the DER AlgorithmIdentifier of the signature (RFC 9838 §4.4.2.1.1).
+    /// Creates a GCAUTH Digital Signature transform with the given DER AlgorithmIdentifier
+    /// (RFC 9838 §4.4.2.1.1).
     pub fn digital_signature(algorithm_identifier: &[u8]) -> Self {
         let mut transform = Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
@@ -145,7 +148,7 @@ impl Transform {
         transform
     }
 
-    /// The Key Length attribute in bits.
+    /// Returns the Key Length attribute in bits, if present.
     pub fn key_length(&self) -> Option<u16> {
         let wanted = TransformAttributeType::KEY_LENGTH.0;
         self.attributes.iter().find_map(|it| match it {
@@ -154,7 +157,7 @@ impl Transform {
         })
     }
 
-    /// The Signature Algorithm Identifier attribute, DER.
+    /// Returns the DER Signature Algorithm Identifier attribute, if present.
     pub fn signature_algorithm(&self) -> Option<&[u8]> {
         let wanted = TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0;
         self.attributes.iter().find_map(|it| match it {
@@ -163,7 +166,8 @@ impl Transform {
         })
     }
 
-    /// Whether the transform has an attribute we do not know, which rules it out (RFC 7296 §3.3.6).
+    /// Returns whether the transform has an unknown attribute, which makes it unacceptable
+    /// (RFC 7296 §3.3.6).
     pub fn has_unknown_attribute(&self) -> bool {
         self.attributes.iter().any(|attribute| match attribute {
             Attribute::Short { attribute_type, .. } => {
@@ -205,8 +209,8 @@ impl Transform {
     }
 }
 
-/// Reads transforms until the one whose Last Substruc is zero. There is no count in a GSA policy, so the
-/// terminator is what ends the list (RFC 9838 §4.4.2).
+/// Parses transforms until Last Substruc is zero. A GSA policy has no transform count, so only this
+/// terminator ends the list (RFC 9838 §4.4.2).
 pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>, ParseError> {
     let mut transforms = Vec::new();
     loop {

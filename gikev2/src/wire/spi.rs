@@ -1,8 +1,9 @@
-//! Security Parameter Indexes of the three kinds of security association.
+//! SPI types for IKE SAs, Rekey SAs and Data-Security SAs.
 
 use std::fmt;
 
-/// SPI of one end of an IKE SA (RFC 7296 §3.1). All zero means "not known yet".
+/// The initiator's or responder's SPI of an IKE SA (RFC 7296 §3.1). Zero means that it is not
+/// assigned yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IkeSpi(pub [u8; 8]);
 
@@ -10,7 +11,7 @@ impl IkeSpi {
     /// The responder's SPI in the first IKE_SA_INIT request.
     pub const ZERO: Self = Self([0; 8]);
 
-    /// Whether all octets are zero.
+    /// Returns whether the SPI is zero.
     pub fn is_zero(self) -> bool {
         self == Self::ZERO
     }
@@ -22,16 +23,16 @@ impl fmt::Display for IkeSpi {
     }
 }
 
-/// SPI of a Rekey SA (GIKE_UPDATE), RFC 9838 §4.4.2: octets 0 to 7 stand in the header's initiator
-/// SPI, octets 8 to 15 in its responder SPI.
+/// The SPI of a Rekey SA (GIKE_UPDATE, RFC 9838 §4.4.2). The IKE header carries bytes 0 to 7 as the
+/// initiator SPI and bytes 8 to 15 as the responder SPI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RekeySpi(pub [u8; 16]);
 
 impl RekeySpi {
-    /// In a Delete payload: the receiver is excluded from the group (RFC 9838 §2.4.3).
+    /// The SPI that, in a Delete payload, excludes the receiver from the group (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self([0; 16]);
 
-    /// Joins the two header fields.
+    /// Concatenates the header's initiator and responder SPI fields.
     pub fn from_halves(initiator: IkeSpi, responder: IkeSpi) -> Self {
         let mut octets = [0; 16];
         octets[..8].copy_from_slice(&initiator.0);
@@ -39,14 +40,14 @@ impl RekeySpi {
         Self(octets)
     }
 
-    /// The value of the header's initiator SPI field.
+    /// Returns the first eight bytes, used as the header's initiator SPI.
     pub fn initiator_half(self) -> IkeSpi {
         let mut octets = [0; 8];
         octets.copy_from_slice(&self.0[..8]);
         IkeSpi(octets)
     }
 
-    /// The value of the header's responder SPI field.
+    /// Returns the last eight bytes, used as the header's responder SPI.
     pub fn responder_half(self) -> IkeSpi {
         let mut octets = [0; 8];
         octets.copy_from_slice(&self.0[8..]);
@@ -65,10 +66,10 @@ impl fmt::Display for RekeySpi {
 pub struct Spi(pub u32);
 
 impl Spi {
-    /// In a Delete payload: all data SAs (RFC 9838 §2.4.3).
+    /// The SPI that, in a Delete payload, refers to all data SAs (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self(0);
 
-    /// Lowest value an SA may have (RFC 4303 §2.1).
+    /// The lowest SPI that is not reserved (RFC 4303 §2.1).
     pub const LOWEST: Self = Self(256);
 }
 

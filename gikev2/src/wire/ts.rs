@@ -1,5 +1,5 @@
-//! Traffic selectors (RFC 7296 §3.13.1), used by GSA policies (RFC 9838 §4.4.2) and, with less
-//! on the wire, by the access list.
+//! Traffic selectors (RFC 7296 §3.13.1), used by GSA policies (RFC 9838 §4.4.2) and, in a more
+//! compact encoding, by the access list.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,9 +13,9 @@ use super::writer::Writer;
 /// An inclusive range of addresses of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AddressRange {
-    /// IPv4, first and last address.
+    /// An IPv4 range, given by its first and last address.
     V4(Ipv4Addr, Ipv4Addr),
-    /// IPv6, first and last address.
+    /// An IPv6 range, given by its first and last address.
     V6(Ipv6Addr, Ipv6Addr),
 }
 
@@ -25,7 +25,8 @@ impl AddressRange {
     /// Every IPv6 address.
     pub const ANY_V6: Self = Self::V6(Ipv6Addr::UNSPECIFIED, Ipv6Addr::from_bits(u128::MAX));
 
-    /// The range from `start` to `end`, or `None` when their families differ or the end comes first.
+    /// Creates the range `start..=end`. Returns `None` if the address families differ or `end` is
+    /// less than `start`.
     pub fn new(start: IpAddr, end: IpAddr) -> Option<Self> {
         match (start, end) {
             (IpAddr::V4(start), IpAddr::V4(end)) if start <= end => Some(Self::V4(start, end)),
@@ -34,7 +35,7 @@ impl AddressRange {
         }
     }
 
-    /// The range of one address.
+    /// Creates a range that contains only `address`.
     pub fn single(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::V4(address, address),
@@ -42,7 +43,7 @@ impl AddressRange {
         }
     }
 
-    /// The addresses of a network.
+    /// Creates a range that covers `network`.
     pub fn network(network: IpNet) -> Self {
         match network {
             IpNet::V4(network) => Self::V4(network.network(), network.broadcast()),
@@ -50,7 +51,7 @@ impl AddressRange {
         }
     }
 
-    /// The fewest networks that make up exactly this range, in order.
+    /// Returns the smallest sorted list of CIDR prefixes that covers exactly this range.
     pub fn networks(&self) -> Vec<IpNet> {
         match *self {
             Self::V4(first, last) => Ipv4Subnets::new(first, last, 0).map(IpNet::V4).collect(),
@@ -58,7 +59,7 @@ impl AddressRange {
         }
     }
 
-    /// `any`, an address, a network, or the first and the last address.
+    /// Formats the range as `any`, a single address, a CIDR prefix, or `first-last`.
     pub fn text(&self) -> String {
         match self.networks().as_slice() {
             _ if self.is_any() => "any".to_owned(),
@@ -68,7 +69,7 @@ impl AddressRange {
         }
     }
 
-    /// First address.
+    /// Returns the first address.
     pub fn start(&self) -> IpAddr {
         match self {
             Self::V4(start, _) => IpAddr::V4(*start),
@@ -76,7 +77,7 @@ impl AddressRange {
         }
     }
 
-    /// Last address.
+    /// Returns the last address.
     pub fn end(&self) -> IpAddr {
         match self {
             Self::V4(_, end) => IpAddr::V4(*end),
@@ -84,12 +85,12 @@ impl AddressRange {
         }
     }
 
-    /// Whether the addresses are IPv4.
+    /// Returns whether this is an IPv4 range.
     pub fn is_ipv4(&self) -> bool {
         matches!(self, Self::V4(..))
     }
 
-    /// Whether the address is in the range.
+    /// Returns whether `address` is in the range.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self, address) {
             (Self::V4(start, end), IpAddr::V4(address)) => (start..=end).contains(&&address),
@@ -98,17 +99,17 @@ impl AddressRange {
         }
     }
 
-    /// Whether every address of `other` is in the range.
+    /// Returns whether the range contains all of `other`.
     pub fn covers(&self, other: &Self) -> bool {
         self.contains(other.start()) && self.contains(other.end())
     }
 
-    /// Whether every address of the family is inside.
+    /// Returns whether the range covers its entire address family.
     pub fn is_any(&self) -> bool {
         matches!(*self, Self::ANY_V4 | Self::ANY_V6)
     }
 
-    /// Whether any multicast address is inside.
+    /// Returns whether the range contains any multicast address.
     pub fn touches_multicast(&self) -> bool {
         match self {
             Self::V4(first, last) => first.octets()[0] <= 239 && last.octets()[0] >= 224,
@@ -116,7 +117,7 @@ impl AddressRange {
         }
     }
 
-    /// Whether an address is in both ranges.
+    /// Returns whether the two ranges overlap.
     pub fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::V4(first, last), Self::V4(from, to)) => first <= to && from <= last,
@@ -125,13 +126,13 @@ impl AddressRange {
         }
     }
 
-    /// The addresses that both ranges have; `None` when there are none.
+    /// Returns the intersection of the two ranges, or `None` if they are disjoint.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let (start, end) = (self.start().max(other.start()), self.end().min(other.end()));
         Self::new(start, end).filter(|_| self.overlaps(other))
     }
 
-    /// Reads start and end address of the family.
+    /// Parses the start and end addresses, as IPv4 if `ipv4` is set and as IPv6 otherwise.
     pub(crate) fn parse(
         reader: &mut Reader<'_>,
         ipv4: bool,
@@ -153,7 +154,7 @@ impl AddressRange {
             .ok_or_else(|| place.invalid("a first address not above the last", 0_u8))
     }
 
-    /// Writes start and end address.
+    /// Encodes the start and end addresses.
     pub(crate) fn write(&self, writer: &mut Writer) {
         match self {
             Self::V4(start, end) => {
@@ -168,7 +169,7 @@ impl AddressRange {
     }
 }
 
-/// An inclusive range of ports. For ICMP the 16 bits are type and code.
+/// An inclusive port range. For ICMP, each 16-bit value holds the type and code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortRange {
     /// First port.
@@ -178,19 +179,19 @@ pub struct PortRange {
 }
 
 impl PortRange {
-    /// Every port, and packets without ports.
+    /// The range that matches all ports, and packets that have no ports.
     pub const ANY: Self = Self {
         start: 0,
         end: u16::MAX,
     };
 
-    /// Packets whose ports cannot be seen (RFC 7296 §3.13.1, OPAQUE).
+    /// The OPAQUE range, which matches packets whose ports are not visible (RFC 7296 §3.13.1).
     pub const OPAQUE: Self = Self {
         start: u16::MAX,
         end: 0,
     };
 
-    /// The range of one port.
+    /// Creates a range that contains only `port`.
     pub fn single(port: u16) -> Self {
         Self {
             start: port,
@@ -198,12 +199,12 @@ impl PortRange {
         }
     }
 
-    /// Whether the port is in the range.
+    /// Returns whether `port` is in the range.
     pub fn contains(&self, port: u16) -> bool {
         (self.start..=self.end).contains(&port)
     }
 
-    /// Reads first and last port; only OPAQUE may have them in the wrong order.
+    /// Parses the start and end ports. The start may exceed the end only for OPAQUE.
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
         let place = reader.field(field);
         let range = Self {
@@ -217,26 +218,27 @@ impl PortRange {
         Ok(range)
     }
 
-    /// Writes first and last port.
+    /// Encodes the start and end ports.
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.u16(self.start);
         writer.u16(self.end);
     }
 }
 
-/// One traffic selector: addresses, protocol and ports of one side of a packet.
+/// A traffic selector: the protocol, addresses and ports that a packet's source or destination must
+/// match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TrafficSelector {
-    /// IP protocol number; 0 is any.
+    /// The IP protocol number, or 0 for any protocol.
     pub protocol: u8,
-    /// Ports.
+    /// The port range.
     pub ports: PortRange,
-    /// Addresses.
+    /// The address range.
     pub addresses: AddressRange,
 }
 
 impl TrafficSelector {
-    /// Any protocol and port to or from the addresses.
+    /// Creates a selector that matches `addresses` with any protocol and port.
     pub fn addresses(addresses: AddressRange) -> Self {
         Self {
             protocol: 0,
@@ -245,11 +247,11 @@ impl TrafficSelector {
         }
     }
 
-    /// Reads one selector.
+    /// Parses one traffic selector.
     ///
     /// # Errors
-    /// [`ParseError`] for an unknown type, a length that does not belong to the type, or a range whose
-    /// start is above its end.
+    /// [`ParseError`] if the type is unknown, the length does not match the type, or a range's
+    /// start exceeds its end.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let type_field = reader.field("traffic selector type");
         let (ipv4, length) = match TrafficSelectorType(reader.u8(type_field.name)?) {
@@ -287,10 +289,10 @@ impl TrafficSelector {
     }
 }
 
-/// Most selectors accepted in one payload.
+/// Maximum number of selectors in a TSi or TSr payload.
 const MOST_SELECTORS: usize = 64;
 
-/// Reads the content of a TSi or TSr payload (RFC 7296 §3.13).
+/// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
 pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
     let count = usize::from(reader.u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
@@ -300,7 +302,7 @@ pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelect
     (0..count).map(|_| TrafficSelector::parse(reader)).collect()
 }
 
-/// Writes the content of a TSi or TSr payload.
+/// Encodes the body of a TSi or TSr payload.
 pub(crate) fn write_payload(
     writer: &mut Writer,
     selectors: &[TrafficSelector],

@@ -4,17 +4,17 @@ use super::private;
 use super::reader::Reader;
 use super::writer::Writer;
 
-/// A vendor ID: opaque octets that announce private extensions.
+/// A vendor ID: opaque bytes that announce private extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VendorId(pub Vec<u8>);
 
 impl VendorId {
-    /// Ours, see [`private::VENDOR_ID`].
+    /// Returns the getvpn Vendor ID, [`private::VENDOR_ID`].
     pub fn ours() -> Self {
         Self(private::VENDOR_ID.to_vec())
     }
 
-    /// Whether the peer announces our private extensions.
+    /// Returns whether this is the getvpn Vendor ID, which announces the private extensions.
     pub fn is_ours(&self) -> bool {
         self.0 == private::VENDOR_ID
     }

@@ -1,26 +1,27 @@
-//! A writer whose length fields cannot be truncated: a structure that outgrows its length field is an error. It wipes what it
-//! leaves behind: GDOI sends keys in payloads, so every buffer may hold some.
+//! A wire format writer that returns an error instead of truncating a length field.
+//!
+//! Buffers are zeroized when freed, because GDOI payloads contain plaintext keys.
 
 use zeroize::Zeroizing;
 
 use super::error::WriteError;
 
-/// Top bit of the type field: the attribute is short.
+/// The Attribute Format (AF) bit of the type field, set for the short TV form.
 pub const SHORT_FORM: u16 = 0x8000;
 
-/// Appends fields to a buffer that is wiped when it grows and when it is dropped.
+/// An output buffer whose memory is zeroized on reallocation and on drop.
 #[derive(Default)]
 pub struct Writer {
     octets: Zeroizing<Vec<u8>>,
 }
 
 impl Writer {
-    /// An empty writer.
+    /// Creates an empty writer.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Appends octets as they are.
+    /// Appends raw bytes.
     #[inline]
     pub fn bytes(&mut self, octets: &[u8]) {
         if octets.len() > self.octets.capacity() - self.octets.len() {
@@ -29,7 +30,8 @@ impl Writer {
         self.octets.extend_from_slice(octets);
     }
 
-    /// A vector that grows by itself frees the old octets as they are.
+    /// Reallocates the buffer manually, because `Vec` would free the old allocation without
+    /// zeroizing it.
     #[cold]
     fn grow(&mut self, more: usize) {
         let needed = self.octets.len().saturating_add(more);
@@ -39,31 +41,31 @@ impl Writer {
         self.octets = larger;
     }
 
-    /// Appends one octet.
+    /// Appends one byte.
     pub fn u8(&mut self, value: u8) {
         self.bytes(&[value]);
     }
 
-    /// Appends two octets in network order.
+    /// Appends a big-endian `u16`.
     pub fn u16(&mut self, value: u16) {
         self.bytes(&value.to_be_bytes());
     }
 
-    /// Appends four octets in network order.
+    /// Appends a big-endian `u32`.
     pub fn u32(&mut self, value: u32) {
         self.bytes(&value.to_be_bytes());
     }
 
-    /// Appends an attribute in the short form (RFC 7296 §3.3.5), which IKEv1 calls basic.
+    /// Appends a short (TV) attribute (RFC 7296 §3.3.5), known as a basic attribute in IKEv1.
     pub fn short_attribute(&mut self, attribute_type: u16, value: u16) {
         self.u16(attribute_type | SHORT_FORM);
         self.u16(value);
     }
 
-    /// Appends an attribute in the long form, which IKEv1 calls variable.
+    /// Appends a long (TLV) attribute, known as a variable attribute in IKEv1.
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when the value does not fit.
+    /// [`WriteError::TooLong`] if the value is too long for the length field.
     pub fn long_attribute(&mut self, attribute_type: u16, value: &[u8]) -> Result<(), WriteError> {
         self.u16(attribute_type);
         self.u16(length_u16("attribute value", value.len())?);
@@ -71,11 +73,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a payload, policy or key bag: the two octets of `head`, the length of the whole in two octets, and `content`
-    /// (RFC 7296 §3.2).
+    /// Appends a payload, policy or key bag: `head`, a 2-byte total length, and the body that
+    /// `content` writes (RFC 7296 §3.2).
     ///
     /// # Errors
-    /// [`WriteError::TooLong`] when the length does not fit, and what `content` returns.
+    /// [`WriteError::TooLong`] if the length does not fit, or any error from `content`.
     pub fn structure(
         &mut self,
         field: &'static str,
@@ -91,25 +93,25 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts `octets` in place of those that were written at `at`; does nothing when there are fewer.
+    /// Overwrites already written data at `offset`. Does nothing if the range is out of bounds.
     pub fn overwrite(&mut self, at: usize, octets: &[u8]) {
         if let Some(written) = self.octets.get_mut(at..at.saturating_add(octets.len())) {
             written.copy_from_slice(octets);
         }
     }
 
-    /// What was written so far.
+    /// Returns the bytes written so far.
     pub fn octets(&self) -> &[u8] {
         &self.octets
     }
 
-    /// The octets written.
+    /// Consumes the writer and returns the bytes written.
     pub fn finish(self) -> Zeroizing<Vec<u8>> {
         self.octets
     }
 }
 
-/// Refuses a length or count above `limit`.
+/// Checks that a length or count does not exceed `limit`.
 ///
 /// # Errors
 /// [`WriteError::TooLong`].
@@ -124,18 +126,18 @@ pub fn at_most(field: &'static str, limit: usize, found: usize) -> Result<(), Wr
     Ok(())
 }
 
-/// A length or count as two octets.
+/// Converts a length or count to `u16`.
 ///
 /// # Errors
-/// [`WriteError::TooLong`] when it does not fit.
+/// [`WriteError::TooLong`] on overflow.
 pub fn length_u16(field: &'static str, found: usize) -> Result<u16, WriteError> {
     at_most(field, u16::MAX.into(), found).map(|()| found as u16)
 }
 
-/// A length or count as one octet.
+/// Converts a length or count to `u8`.
 ///
 /// # Errors
-/// [`WriteError::TooLong`] when it does not fit.
+/// [`WriteError::TooLong`] on overflow.
 pub fn length_u8(field: &'static str, found: usize) -> Result<u8, WriteError> {
     at_most(field, u8::MAX.into(), found).map(|()| found as u8)
 }

@@ -1,4 +1,4 @@
-//! Algorithms against published vectors, and against implementations that share no code with the one in use.
+//! Tests of the cryptographic algorithms against published vectors and independent implementations.
 
 use aws_lc_rs::kem::{Ciphertext, DecapsulationKey, EncapsulationKey, ML_KEM_768};
 use gikev2::Entropy;
@@ -8,7 +8,7 @@ use gikev2::crypto::key_exchange::{KeyExchangeError, PendingKeyExchange, is_supp
 use gikev2::crypto::prf::Prf;
 use gikev2::wire::{Attribute, EncryptionId, KeyExchangeMethod, PrfId, private};
 
-/// Gives out prepared octets, and then zeros.
+/// Entropy source that yields the given bytes, followed by zeros.
 struct Prepared(Vec<u8>);
 
 impl Entropy for Prepared {
@@ -77,7 +77,7 @@ fn expanded_keys_are_chained_blocks_of_which_there_are_at_most_255() {
     assert!(prf.plus(b"key", &[], 255 * 32 + 1).is_err());
 }
 
-/// Both halves of a published exchange, each against the other's public value.
+/// Checks a published key exchange vector from both sides.
 fn check_published(method: KeyExchangeMethod, ours: [&str; 2], theirs: [&str; 2], shared: &str) {
     for ([private, public], [_, peer]) in [(ours, theirs), (theirs, ours)] {
         let (public, peer, shared) = (octets(public), octets(peer), octets(shared));
@@ -91,7 +91,7 @@ fn check_published(method: KeyExchangeMethod, ours: [&str; 2], theirs: [&str; 2]
     }
 }
 
-/// Bob's half of the example.
+/// Checks Bob's side of the example in RFC 7748 §6.
 #[test]
 fn x25519_gives_the_result_of_rfc_7748_section_6() {
     let bob = "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb";
@@ -161,7 +161,8 @@ fn degenerate_public_values_are_refused() {
         (Method::ECP_384, 96),
     ] {
         let ours = pending(method).expect("a key");
-        // Zero is of small order on Curve25519 and not on the other curves at all.
+        // The all-zero value is a small-order point on Curve25519 and is not a point on the NIST
+        // curves.
         for value in [vec![0; length], vec![0xff; length]] {
             if method == Method::CURVE25519 && value[0] == 0xff {
                 continue;
@@ -203,7 +204,7 @@ fn a_private_scalar_outside_of_the_group_is_drawn_again() {
     );
 }
 
-/// ML-KEM-768 of another library at the other end, in both roles.
+/// Runs ML-KEM-768 against aws-lc-rs, as both initiator and responder.
 #[test]
 fn ml_kem_agrees_with_an_independent_implementation() {
     let method = KeyExchangeMethod::ML_KEM_768;
@@ -290,7 +291,7 @@ fn aes_gcm_gives_the_published_tag() {
     );
 }
 
-/// RFC 8439 §2.8.2; its constant and IV are our salt and IV.
+/// Uses the vector from RFC 8439 §2.8.2, whose nonce constant corresponds to the salt.
 #[test]
 fn chacha20_poly1305_gives_the_published_tag() {
     check_cipher(

@@ -1,4 +1,4 @@
-//! What authorities say about the certificates below them: which names they may have, and which were taken back.
+//! Tests of CA name constraints and certificate revocation lists.
 
 use gikev2::crypto::certificate::{CertificateError, TrustAnchors};
 use rcgen::{
@@ -7,7 +7,7 @@ use rcgen::{
     NameConstraints, RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 
-/// 2027-01-15.
+/// 2027-01-15 as Unix time in seconds.
 const NOW: u64 = 1_800_000_000;
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
@@ -91,7 +91,7 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
         let anchors = TrustAnchors::new([der(&root)]).expect("an authority");
         let chain = [&own.der().to_vec(), &der(&second), &der(&first)];
         let below = anchors.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
-        // A trusted authority is held to its own constraints as well.
+        // Name constraints also apply when the constrained CA is itself the trust anchor.
         let trusted = TrustAnchors::new([der(&first)]).expect("an authority");
         let by_anchor = trusted.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
         assert_eq!(below, by_anchor);
@@ -108,16 +108,16 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
         assert!(!outcome(&[], base, inside), "{base:?} excludes {inside:?}");
         assert!(outcome(&[], base, outside), "{base:?} lets {outside:?}");
     }
-    // The subject counts too, whatever kind of text it was written in.
+    // Constraints also apply to the subject DN, regardless of its ASN.1 string type.
     let own = name("m-1.getvpn");
     assert!(outcome(&[organization(example.clone())], &[], &own));
     assert!(!outcome(&[], &[organization(example)], &own));
     assert!(!outcome(&[organization("Other".into())], &[], &own));
-    // Other kinds are not limited by it.
+    // A DNS name constraint does not restrict other name types.
     assert!(outcome(&[host("getvpn")], &[], &address("10.1.2.3")));
 }
 
-/// A list in which the certificate with this number is.
+/// Builds a CRL that revokes the certificate with the given serial number.
 fn list(authority: &Authority, number: u64) -> Vec<u8> {
     let revoked = RevokedCertParams {
         serial_number: SerialNumber::from(number),
@@ -127,7 +127,7 @@ fn list(authority: &Authority, number: u64) -> Vec<u8> {
     };
     let list = CertificateRevocationListParams {
         this_update: date_time_ymd(2026, 1, 1),
-        // Over at the time of these tests: it holds all the same.
+        // The CRL is out of date at `NOW`, but must still be enforced.
         next_update: date_time_ymd(2026, 2, 1),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
@@ -161,7 +161,8 @@ fn a_revoked_certificate_is_refused_at_every_link() {
             "{error}"
         );
     }
-    // Somebody else of the same name, for a trusted authority and for another one.
+    // Forge CRLs for the root and the intermediate CA, using the same issuer name but a different
+    // key.
     for name in ["root", "first"] {
         let other = self_signed(authority(name, None));
         let error = verify(&[list(&other, 1)]).expect_err("a forged list");
@@ -175,7 +176,8 @@ fn a_revoked_certificate_is_refused_at_every_link() {
     verify(&[damaged]).expect_err("half a list");
 }
 
-/// Made by `openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 36500 -subj /CN=ca`.
+/// CA certificate generated with
+/// `openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 36500 -subj /CN=ca`.
 const OPENSSL_AUTHORITY: &str = "3082017130820117a00302010202144e5b474e8bda93520917ae6c92b5d35464d671c5300a06082a8648ce3d040302300d310b3009060355\
     04030c0263613020170d3236313232323231323935335a180f32313236313132383231323935335a300d310b300906035504030c02636130\
     59301306072a8648ce3d020106082a8648ce3d030107034200044939ac59fc0acfc2ce5691d3faea6ba9add6ed8333488da16ec6888a4764\
@@ -183,7 +185,8 @@ const OPENSSL_AUTHORITY: &str = "3082017130820117a00302010202144e5b474e8bda93520
     3ea7093b4508bda35c96fd5e22301f0603551d23041830168014d5451fae0e18a93ea7093b4508bda35c96fd5e22300f0603551d130101ff\
     040530030101ff300a06082a8648ce3d04030203480030450220284365c699ad18916217f87bbd6894f1e01a04f54a7c59611bdb9aeb4524\
     d6a7022100bcea85028c4af55e0cd65ac6297087b41d4f556c0d49a41867b32179165e8a84";
-/// Issued by it with `openssl x509 -req -CA ca.pem -CAkey ca.key -days 36500` of OpenSSL 3.0, which makes X.509 version 1.
+/// X.509 version 1 certificate issued by `OPENSSL_CA` with OpenSSL 3.0:
+/// `openssl x509 -req -CA ca.pem -CAkey ca.key -days 36500`.
 const OPENSSL_MEMBER: &str = "308201163081be0214170f635fc05446dd3d6f09fb324279f4bde8cfbb300a06082a8648ce3d040302300d310b300906035504030c026361\
     3020170d3236313232323231323935355a180f32313236313132383231323935355a300e310c300a06035504030c036d2d31305930130607\
     2a8648ce3d020106082a8648ce3d03010703420004d19d85d9b2bbab7576a24044e06debc513528d810edb1746a741cbcbd45ca28fbca124\

@@ -1,5 +1,5 @@
-//! Certificate paths: authorities and certificates are made by a library that is not ours, once right and then wrong
-//! in one way at a time.
+//! Tests of certificate path validation. Certificates are generated independently with `rcgen`,
+//! either valid or with a single defect.
 
 use gikev2::crypto::certificate::{CertificateError, TrustAnchors};
 use gikev2::wire::Identification;
@@ -10,7 +10,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-/// 2027-01-15, inside of every validity below.
+/// 2027-01-15, which is within the default validity period of the test certificates.
 const NOW: u64 = 1_800_000_000;
 const YEAR: u64 = 365 * 24 * 3600;
 
@@ -157,7 +157,7 @@ fn only_an_authority_within_its_limits_may_issue() {
         Err(CertificateError::Purpose { subject, .. }) if subject == "CN=first"
     ));
 
-    // A member that signs a certificate for somebody else.
+    // A member certificate must not be able to issue other certificates.
     let mut no_authority = params("m-1");
     no_authority.is_ca = IsCa::ExplicitNoCa;
     let member = Authority::signed_by(no_authority, ecdsa(), &root).expect("a certificate");
@@ -198,7 +198,7 @@ fn a_certificate_that_restricts_its_use_must_allow_signatures() {
 #[test]
 fn a_critical_extension_that_is_not_understood_is_refused_at_every_link() {
     let root = root();
-    // A private one, and an extended key usage of serverAuth.
+    // Test a private extension and an extended key usage of serverAuth.
     let server_auth = vec![0x30, 10, 6, 8, 0x2b, 6, 1, 5, 5, 7, 3, 1];
     let unknown: [(&[u64], Vec<u8>); 2] = [
         (&[1, 3, 6, 1, 4, 1, 1], vec![5, 0]),
@@ -254,7 +254,7 @@ fn a_subject_has_its_last_part_first_and_no_separator_from_a_value() {
         ]),
         r"emailAddress=m-1@getvpn.example,1.3.6.1.4.1.1466.0=\20#ä\0A,C=CH"
     );
-    // Where a long one is cut, a pattern with an end finds none.
+    // A truncated subject ends with an ellipsis, so a pattern anchored at the end cannot match it.
     let long = subject(&[(CommonName, "m".repeat(2000).as_str())]);
     assert!(long.starts_with("CN=mmm") && long.ends_with("m…") && long.len() < 1100);
 }
@@ -314,7 +314,8 @@ fn names_in_messages_carry_no_control_characters() {
 #[test]
 fn every_truncation_and_every_changed_octet_is_refused() {
     let root = root();
-    // One whose signature ends with four clear bits, which a changed octet then says are unused.
+    // Pick a certificate whose signature ends in four zero bits. Changing the BIT STRING's
+    // unused-bits count to 4 then still yields valid DER.
     let own = std::iter::repeat_with(|| issue(&params("m-1"), &root))
         .find(|own| own.last().is_some_and(|last| last & 0x0f == 0))
         .expect("one of sixteen");

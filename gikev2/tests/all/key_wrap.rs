@@ -1,5 +1,7 @@
-//! Key wrapping against RFC 5649 as written: its algorithm, spelled out below on top of a bare block cipher, must pass
-//! the RFC's own vectors (which use a 192-bit key), and ours must agree with it for the key sizes in use.
+//! Tests of key wrapping against a reference implementation of RFC 5649 built on raw AES.
+//!
+//! The RFC's test vectors use a 192-bit key, so they validate the reference implementation. The
+//! library is then compared with the reference for the key sizes that it supports.
 
 use aws_lc_rs::cipher::{
     AES_128, AES_192, AES_256, DecryptingKey, DecryptionContext, EncryptingKey, UnboundCipherKey,
@@ -8,7 +10,7 @@ use gikev2::Secret;
 use gikev2::keys::wrap::{MOST_WRAPPED, unwrap, wrap};
 use proptest::prelude::*;
 
-/// One block with a bare block cipher.
+/// Encrypts one block with raw AES.
 fn encrypt_block(key: &[u8], block: [u8; 16]) -> [u8; 16] {
     let algorithm = match key.len() {
         16 => &AES_128,
@@ -30,7 +32,8 @@ fn decrypt_block(key: &[u8], mut block: [u8; 16]) -> [u8; 16] {
     block
 }
 
-/// RFC 5649 §4.1, with RFC 3394 §2.2.1 inside, for an alternative initial value of any kind.
+/// Implements RFC 5649 §4.1 on top of RFC 3394 §2.2.1, with a caller-supplied alternative initial
+/// value.
 fn wrap_as_written(key: &[u8], initial: [u8; 8], padded: &[u8]) -> Vec<u8> {
     let mut block = [0; 16];
     if padded.len() == 8 {
@@ -121,7 +124,7 @@ proptest! {
     }
 }
 
-/// Everything RFC 5649 §3 asks to be checked, each broken on its own by somebody who holds the key.
+/// Violates each integrity check of RFC 5649 §3 in turn, using the correct key.
 #[test]
 fn a_wrong_initial_value_length_or_padding_is_refused() {
     let key = [7; 32];

@@ -1,6 +1,8 @@
-//! Known answers: messages and keys computed by other software (a Python program on top of an independent
-//! cryptographic library, decoded and decrypted by tshark; the parts that plain IKEv2 shares ran against
-//! strongSwan). Every octet must come out the same here.
+//! Known-answer tests, whose output must match byte for byte.
+//!
+//! The messages and keys were computed by a Python script with an independent crypto library, and
+//! were decoded and decrypted with tshark. The parts shared with standard IKEv2 were also run
+//! against strongSwan.
 
 use gikev2::Secret;
 use gikev2::crypto::aead::{AeadAlgorithm, AeadKey};
@@ -28,18 +30,18 @@ const INIT_RESPONSE: &str = "\
     01000300000802000005030000080400001f000000080d00000328000028001f00000faa684ed28867b97f4a6a2dee5df8ce\
     974e76b7018e3f22a1c4cf2678570f2029000024c0c1c2c3c4c5c6c7c8c9cacbcccdcecfd0d1d2d3d4d5d6d7d8d9dadbdcdd\
     dedf290000080000402e000000100000402f0002000300040005";
-/// Inner chain of the GSA_AUTH request.
+/// Decrypted payload chain of the GSA_AUTH request.
 const AUTH_INNER: &str = "\
     2400001702000000676d312e6578616d706c652e6f7267270000180200000067636b732e6578616d706c652e6f7267320000\
     280200000090e65311827c013735b470aefd63db07b6442968b4d6b1eb3560af03ed15f64d2900000f0b00000067726f7570\
     2d310000000c0000402d00000001";
-/// The GSA_AUTH request as it travels.
+/// The encrypted GSA_AUTH request, as sent on the wire.
 const AUTH_WIRE: &str = "\
     010203040506070811121314151617182e20270800000001000000ab2300008f00000000000000019249d5974ab1f273abb4\
     70c5c00069f46ae6c8f7411f90fdae2af86211dea5a65cdc444ef334c1a34ed8c2ffb2829f16d25eabdcff2aec8f2358630c\
     a59daeee7ccb861168199606e25b1910655d2cf96f5495e9e5aa58158ac3e01c7dd0f421c72a0a6aefed11d3e07d854af54b\
     4c931964062f0a203dd0c594c01d502a20a112f1e0";
-/// GSA and KD of the GSA_AUTH response.
+/// GSA and KD payloads of the GSA_AUTH response.
 const GSA_AND_KD: &str = "\
     340000c30610006b52454b455953413152454b45595341320711001003500350c000020ac000020a0711001003500350efc0\
     0001efc000010300000c01000014800e0100030000080d000003000000130e00000200120007300506032b65700001000400\
@@ -50,14 +52,14 @@ const GSA_AND_KD: &str = "\
     4ec123723b691c8219c34103040044c0ffee010001003800000000000000009739c06d3ed51eae71a067570bb051268a4694\
     a0728e0c63ab7225659d2922127cc2b6c1a5d4ed014660d0bb627d81d10000003c0002002c302a300506032b6570032100d7\
     5a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a0003000400000005";
-/// Inner chain of the GSA_REKEY, its signature zeroed.
+/// Decrypted payload chain of the GSA_REKEY, with the signature zeroed.
 const REKEY_INNER: &str = "\
     3400005403040044c0ffee02070000100000ffff00000000ffffffff070000100000ffffef010203ef0102030300000c0100\
     0014800e010000000008050000020001000400000e100000000c8001000a800200142a00004803040044c0ffee0200010038\
     00000000000000005c4af88fb3f5766203314791584f3cbfc29e4b36d202082e6d64241e6f3ac1f58eb300c2b3d4a8ea2385\
     2fc3b6e056b42700000c03040001c0ffee01000000500e00000007300506032b657000000000000000000000000000000000\
     000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000";
-/// The GSA_REKEY as it travels.
+/// The encrypted GSA_REKEY, as sent on the wire.
 const REKEY_WIRE: &str = "\
     52454b455953413152454b45595341322e2029080000000500000131330001150000000500000000c1fec27a2d8b5122a2fd\
     f8e604ec625a07b8e7a3ce0fdf485cbf70b08af2558867a609ae7a9e64afdba5e57c07e8cf47ca69127ec6aed46e0b361a8a\
@@ -218,7 +220,8 @@ fn gsa_auth_request_opens_to_the_known_chain_and_seals_back() {
     );
 }
 
-/// Both policies, all attributes and both bags survive reading and writing, and the whole answer has the known hash.
+/// Both policies, all attributes and both key bags must round-trip, and the sealed response must
+/// have the known hash.
 #[test]
 fn gsa_auth_response_is_the_known_one() {
     let policy_and_keys = Chain {
@@ -260,7 +263,7 @@ fn gsa_auth_response_is_the_known_one() {
     );
 }
 
-/// PKCS#8 of the secret key of RFC 8032 test 1.
+/// Returns the Ed25519 private key from RFC 8032 test 1.
 fn rfc_8032_key() -> PrivateKey {
     let mut der = octets("302e020100300506032b657004220420");
     der.extend(octets(

@@ -1,4 +1,5 @@
-//! The protocol library against known answers, octets of any kind, and both of its ends against each other.
+//! Integration tests of the G-IKEv2 library: known answers, arbitrary input, and exchanges between
+//! initiator and responder.
 
 mod algorithms;
 mod authorities;

@@ -1,4 +1,5 @@
-//! Signatures of AUTH payloads: against another implementation of RSA, and refused for every wrong combination.
+//! Tests of AUTH payload signatures: interoperability with an independent RSA implementation, and
+//! rejection of invalid key and algorithm combinations.
 
 use gikev2::crypto::public_key::PublicKey;
 use gikev2::crypto::signature::{PrivateKey, SignatureAlgorithm, SignatureError, Signer};
@@ -30,7 +31,7 @@ fn public_key(signer: &PrivateKey) -> PublicKey {
     PublicKey::from_spki(signer.public_key_spki()).expect("a key we can use")
 }
 
-/// One key of each kind, with the algorithms it may verify.
+/// Returns one key of each type, with the signature algorithms that it supports.
 fn kinds() -> [(PrivateKey, Vec<SignatureAlgorithm>); 4] {
     use SignatureAlgorithm as Algorithm;
     let generated = |algorithm| {
@@ -122,7 +123,7 @@ fn algorithms_outside_of_the_list_do_not_exist() {
     }
 }
 
-/// The identifiers of RFC 7427 Appendix A, made here by another library's encoder.
+/// Compares the algorithm identifiers of RFC 7427 Appendix A with those encoded by the `rsa` crate.
 #[test]
 fn pss_identifiers_are_those_of_another_encoder() {
     let encoded = |identifier: AlgorithmIdentifierOwned| identifier.to_der().expect("encodable");
@@ -169,7 +170,7 @@ fn pss_signatures_of_both_implementations_verify_with_the_other() {
         Err(SignatureError::Invalid)
     );
 
-    // A salt of another length than the identifier says.
+    // Use a salt length that differs from the one in the algorithm identifier.
     let hash = <Sha256 as rsa::sha2::Digest>::digest(MESSAGE);
     let salted = theirs
         .sign(Pss::<Sha256>::new_with_salt(20), &hash)
@@ -180,7 +181,7 @@ fn pss_signatures_of_both_implementations_verify_with_the_other() {
     );
 }
 
-/// An RSA key whose own parameters say RSASSA-PSS with SHA-256 (RFC 4055 §3.1).
+/// Uses an RSA key whose SPKI parameters restrict it to RSASSA-PSS with SHA-256 (RFC 4055 §3.1).
 #[test]
 fn a_key_bound_to_pss_with_sha_256_is_held_to_it() {
     let ours = signer(&rsa_pkcs8());
@@ -205,7 +206,7 @@ fn a_key_bound_to_pss_with_sha_256_is_held_to_it() {
     );
 }
 
-/// DER INTEGER of `bits` ones, and an RSAPublicKey around it.
+/// Builds an RSA SubjectPublicKeyInfo whose modulus consists of `bits` one bits.
 fn spki_of_modulus(bits: usize) -> Vec<u8> {
     fn tlv(tag: u8, content: &[u8]) -> Vec<u8> {
         let length = u16::try_from(content.len()).expect("short").to_be_bytes();

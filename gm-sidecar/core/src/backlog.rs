@@ -1,7 +1,8 @@
-//! Which packet from the TUN leaves next.
+//! Fair queueing of packets read from the TUN device.
 //!
-//! The device hands packets over in the order in which they came, so that a question would wait behind all that a stream
-//! has queued there. Long packets are therefore read ahead of time and leave in turn, flow by flow; short ones pass them.
+//! The device is a FIFO, so a small request would wait behind everything that a bulk flow has
+//! queued. Large packets are therefore read ahead and sent round-robin by flow. Small packets of
+//! other flows bypass the queue.
 
 use std::collections::VecDeque;
 
@@ -9,14 +10,15 @@ use crate::ip::flow::Flow;
 use crate::ip::header::Header;
 use crate::ip::virtio;
 
-/// Octets of one read: virtio header and the largest super-packet.
+/// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
 const READ: usize = virtio::LENGTH + 65_536;
-/// A packet of so many octets is part of a stream, and takes so long to seal that others should not wait for it.
+/// Minimum size in bytes of a bulk packet. Sealing such a packet takes long enough that other flows
+/// should not wait for it.
 const LONG: usize = 16_384;
-/// Packets that wait at most; others stay in the device.
+/// Maximum number of queued packets. Further packets stay in the TUN device.
 const MOST: usize = 64;
 
-/// Packets that were read and have not left.
+/// Queue of packets that were read from the TUN device but not yet sent.
 #[derive(Default)]
 pub struct Backlog {
     flows: VecDeque<Waiting>,
@@ -31,12 +33,12 @@ struct Waiting {
 }
 
 impl Backlog {
-    /// Whether a packet waits.
+    /// Returns whether no packet is queued.
     pub fn is_empty(&self) -> bool {
         self.flows.is_empty()
     }
 
-    /// Where the next packet is to be read to; `None` while as many wait as may.
+    /// Returns the buffer to read the next packet into, or `None` if the queue is full.
     pub fn room(&mut self) -> Option<&mut [u8]> {
         if self.count >= MOST {
             return None;
@@ -47,8 +49,8 @@ impl Backlog {
         self.free.last_mut().map(|room| &mut **room)
     }
 
-    /// Takes the packet of this length that was read into [`Self::room`]. It is given back when it is to leave now: it is short,
-    /// and nothing of its flow waits.
+    /// Queues the packet of `length` bytes that was read into [`Self::read_buffer`]. If the packet
+    /// is small and its flow has nothing queued, returns it for immediate sending instead.
     pub fn take(&mut self, length: usize) -> Option<&mut [u8]> {
         let is_long = length >= LONG;
         let packet = self.free.last()?.get(..length)?;
@@ -72,7 +74,7 @@ impl Backlog {
         None
     }
 
-    /// The packet whose turn it is.
+    /// Dequeues the next packet in round-robin order.
     pub fn pop(&mut self) -> Option<&mut [u8]> {
         let mut first = self.flows.pop_front()?;
         let (packet, length) = first.packets.pop_front()?;
@@ -88,19 +90,20 @@ impl Backlog {
         self.free.last_mut()?.get_mut(..length)
     }
 
-    /// Whether it holds more memory than a single packet needs.
+    /// Returns whether more than one unused buffer is allocated.
     pub fn is_large(&self) -> bool {
         self.free.len() > 1
     }
 
-    /// Gives back the memory that nothing waits in.
+    /// Frees all but one of the unused buffers.
     pub fn shrink(&mut self) {
         self.free.truncate(1);
         self.free.shrink_to_fit();
     }
 }
 
-/// The flow of a packet behind its virtio header. What has no readable header is of one flow.
+/// Returns the flow hash of a packet that starts with a virtio header, or 0 if the IP header is
+/// malformed.
 fn flow(read: &[u8]) -> u64 {
     let header = read.get(virtio::LENGTH..).map(Header::parse);
     match header {
@@ -113,7 +116,8 @@ fn flow(read: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// A packet from this port, known by its last octet.
+    /// Enqueues a UDP packet from `port` whose last byte is `mark`. Returns whether the packet
+    /// bypassed the queue.
     fn arrive(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
         let room = backlog.room().expect("room");
         let packet = &mut room[virtio::LENGTH..length];

@@ -1,8 +1,8 @@
-//! What the packet path needs to know, as one immutable value that is swapped whole.
+//! Immutable snapshot of the packet path's configuration, replaced atomically.
 //!
-//! The member's state machine builds a [`DataPlane`] after every registration, rekey and
-//! deletion; the packet threads never see half of a change. Whatever must outlive a swap (the
-//! IV counters, the replay windows, the counters per SA) is kept by the packet path, by SPI and key.
+//! The member's state machine builds a [`DataPlane`] after every registration, rekey and deletion,
+//! so the packet threads never see a partial update. The packet path itself keeps the state that
+//! must survive an update (IV counters, replay windows, per-SA counters), indexed by SPI and key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use crate::esp::{Encapsulation, KeyMaterial, SenderId, Spi};
 use crate::ip::Family;
 use crate::spd::{Rule, Selector};
 
-/// Everything the packet path enforces from the moment it is installed.
+/// The policy and SAs that the packet path enforces.
 #[derive(Debug, Default, Clone)]
 pub struct DataPlane {
-    /// The member's own exclusions; they come before the rules of every group.
+    /// Locally configured bypass selectors. They take precedence over the rules of every group.
     pub local_bypass: Vec<Selector>,
     /// The groups, in order of precedence; a [`SecurityAssociation`] names its group by index.
     pub groups: Vec<Group>,
@@ -25,38 +25,40 @@ pub struct DataPlane {
 /// Policy of one group.
 #[derive(Debug, Clone)]
 pub struct Group {
-    /// The group's number, for status only.
+    /// The group ID. Used only for status reports.
     pub group_id: u32,
     /// Whether this member may send.
     pub direction: Direction,
     /// The group's access list; the first matching rule decides.
     pub rules: Vec<Rule>,
-    /// The list by which other members may have chosen the SA of a packet, while one list takes over from another.
+    /// During an access list transition, the old or new list that peers may have used instead of
+    /// `rules` to select a packet's SA.
     pub other_list: Option<Vec<Rule>>,
     /// The group's pseudotime; required by SAs with a time window.
     pub pseudotime: Option<Pseudotime>,
 }
 
-/// Which way a group's SAs are used by this member.
+/// The directions in which this member uses a group's SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Direction {
     #[default]
     Both,
-    /// Opens what others seal, never seals.
+    /// The member decrypts inbound packets but never encrypts.
     ReceiveOnly,
 }
 
 /// A group's pseudotime, in milliseconds, as known at one instant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pseudotime {
-    /// When `milliseconds` was true.
+    /// The local instant at which the pseudotime was `milliseconds`.
     pub at: Instant,
-    /// The pseudotime at that instant.
+    /// The pseudotime at the instant `at`.
     pub milliseconds: u64,
 }
 
 impl Pseudotime {
-    /// The pseudotime at `now`, in milliseconds; before `at` it runs backwards to no less than 0.
+    /// Returns the pseudotime at `now` in milliseconds. If `now` is before `at`, extrapolates
+    /// backwards and saturates at 0.
     pub fn milliseconds_at(&self, now: Instant) -> u64 {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         match now.checked_duration_since(self.at) {
@@ -75,48 +77,49 @@ pub struct SecurityAssociation {
     pub spi: Spi,
     /// Index into [`DataPlane::groups`].
     pub group: usize,
-    /// The number by which rules name the SA ([`crate::spd::Action::Protect`]).
+    /// The number by which rules refer to this SA ([`crate::spd::Action::Protect`]).
     pub association: u16,
-    /// IP version of the packets it carries.
+    /// IP version of the inner packets.
     pub family: Family,
     /// Algorithm, key and salt.
     pub key: KeyMaterial,
     /// Bits of the Sender-ID at the top of the IV: 8, 12, 16, 24 or 32.
     pub sender_id_bits: u8,
-    /// Our Sender-IDs, one for each queue that sends; none when we may not seal with this SA.
+    /// This member's Sender-IDs, one per send queue. Empty if the member may not send with this SA.
     pub sender_ids: Vec<SenderId>,
-    /// Inner octets we may seal with it; none for no limit.
+    /// Maximum number of inner bytes that this member may send with the SA. `None` means unlimited.
     pub volume: Option<u64>,
-    /// From here on senders use it.
+    /// Time at which senders start using the SA.
     pub activate_at: Instant,
-    /// From here on senders do not use it.
+    /// Time at which senders stop using the SA.
     pub stop_sending_at: Instant,
-    /// From here on receivers refuse it.
+    /// Time at which receivers stop accepting the SA.
     pub delete_at: Instant,
-    /// Which packets are refused as repeated or late.
+    /// Anti-replay settings.
     pub anti_replay: AntiReplay,
-    /// The form on the wire.
+    /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
 }
 
-/// Replay protection of one SA; both may be on.
+/// Anti-replay settings of an SA. The time window and the per-sender window can be combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AntiReplay {
-    /// Accept a packet only if its pseudotime differs from ours by no more than this; when set,
-    /// every packet of the SA carries an IP-D3P header. Whole milliseconds.
+    /// Maximum accepted difference between a packet's pseudotime and the local pseudotime, in whole
+    /// milliseconds. If set, every packet of the SA carries an IP-D3P header.
     pub time_window: Option<Duration>,
-    /// Keep a sliding bitmap per Sender-ID on the authenticated IV counter.
+    /// Whether to keep a sliding replay window per Sender-ID, based on the authenticated IV
+    /// counter.
     pub sender_window: bool,
 }
 
 impl AntiReplay {
-    /// No protection.
+    /// No replay protection.
     pub const NONE: Self = Self {
         time_window: None,
         sender_window: false,
     };
 
-    /// Pseudotime window, and a bitmap per sender inside it.
+    /// Returns settings that enable both the pseudotime window and the per-sender replay window.
     pub const fn time(window: Duration) -> Self {
         Self {
             time_window: Some(window),
@@ -124,7 +127,7 @@ impl AntiReplay {
         }
     }
 
-    /// A bitmap per sender only.
+    /// Counter-based protection: a replay window per sender, without a time window.
     pub const COUNTER: Self = Self {
         time_window: None,
         sender_window: true,

@@ -1,8 +1,9 @@
-//! Which decrypted packet goes to the TUN next.
+//! Scheduling of decrypted packets for delivery to the TUN device.
 //!
-//! A socket hands packets over in the order in which they came, so that a question would wait behind all that a stream has queued
-//! there. To decrypt a packet costs less than to deliver it. Those of streams are therefore decrypted ahead of time and wait here,
-//! and others pass them. Replay windows see all packets in their order, and so does each flow.
+//! A socket is a FIFO, so a small request would wait behind everything that a bulk flow has queued.
+//! Decrypting a packet is cheaper than delivering it. Packets of bulk flows are therefore decrypted
+//! early and queued here, while other packets bypass the queue. Replay windows still see packets in
+//! arrival order, and no flow is reordered.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,23 +12,24 @@ use crate::ip::flow::Flow;
 use crate::ip::header::Header;
 use crate::ip::protocol;
 
-/// Octets of one receive: the largest datagram, or as many as the kernel joins.
+/// Maximum number of bytes returned by one receive call: the largest datagram or GRO batch.
 pub const RECEIVE: usize = 65_536;
-/// Packets in a room from which it is full.
+/// Number of packets at which a receive buffer counts as full.
 pub const MOST_PACKETS: usize = 256;
-/// A TCP segment of so many octets is part of a stream.
+/// Minimum packet size in bytes for a TCP segment to count as bulk traffic.
 const FULL_SEGMENT: usize = 1000;
-/// Rooms that wait at most, with 6 MB; more stays in the socket.
+/// Maximum number of queued receive buffers (6 MB in total). Further datagrams stay in the socket.
 const MOST_ROOMS: usize = 48;
-/// Flows that are told apart. One that is taken for another waits with it.
+/// Number of flow hash buckets. Flows that collide are queued together.
 const FLOWS: usize = 1024;
 
-/// Where datagrams are received side by side and decrypted. Two full bursts find room, and are delivered as one packet.
+/// Buffer in which datagrams are received back to back and decrypted in place. It holds two full
+/// bursts, which are delivered as one coalesced packet.
 pub struct Room {
     pub buffer: Box<[u8]>,
-    /// Octets of `buffer` that are taken.
+    /// Number of bytes of `buffer` in use.
     pub used: usize,
-    /// Places of inner packets in `buffer`.
+    /// Byte ranges of the inner packets in `buffer`.
     pub inner: Vec<Range<usize>>,
 }
 
@@ -40,7 +42,7 @@ impl Room {
         }
     }
 
-    /// Whether the next receive may not fit.
+    /// Returns whether the buffer may lack space for another receive call.
     pub fn is_full(&self) -> bool {
         self.used > RECEIVE || self.inner.len() >= MOST_PACKETS
     }
@@ -56,13 +58,16 @@ impl Room {
 pub struct DeliveryQueue {
     full: VecDeque<Room>,
     last: Room,
-    /// How many packets of `last` wait; those behind them are new.
+    /// Number of queued packets at the start of `current`. Later packets have not been classified
+    /// yet.
     waiting: usize,
-    /// More came than may wait. Until the socket is empty again nobody would gain from decrypting ahead, which costs the cache.
+    /// Whether the queue has overflowed. Decrypting ahead would then only waste CPU cache, so it is
+    /// disabled until the socket is drained.
     overrun: bool,
-    /// Rooms that have waited and were delivered.
+    /// Number of queued buffers delivered so far.
     delivered: u64,
-    /// For each flow, how many that are when its last packet has gone.
+    /// For each flow bucket, the value that `delivered` reaches once the flow's last queued packet
+    /// has been delivered.
     gone_after: Box<[u64]>,
     passing: Vec<Range<usize>>,
     free: Vec<Room>,
@@ -84,19 +89,20 @@ impl Default for DeliveryQueue {
 }
 
 impl DeliveryQueue {
-    /// Whether no packet waits.
+    /// Returns whether no packet is queued.
     pub fn is_empty(&self) -> bool {
         self.waiting == 0 && self.full.is_empty()
     }
 
-    /// Where the next packets are to be added; `None` once as many wait as may, until they have gone.
+    /// Returns the buffer to receive the next packets into. After an overflow, returns `None` until
+    /// the queue has drained.
     pub fn room(&mut self) -> Option<&mut Room> {
         self.overrun |= self.full.len() >= MOST_ROOMS;
         (!self.overrun || self.is_empty()).then_some(&mut self.last)
     }
 
-    /// Takes the packets that were added to [`Self::room`], and delivers those that need not wait. `more` says whether the socket
-    /// may have others.
+    /// Queues the bulk packets that were added to [`Self::receive_buffer`] and delivers the rest
+    /// immediately. `more` indicates that the socket may hold more datagrams.
     pub fn take(&mut self, more: bool, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
         if self.is_empty() && (!more || self.overrun) {
             self.overrun &= more;
@@ -132,7 +138,7 @@ impl DeliveryQueue {
         }
     }
 
-    /// Delivers the packets that have waited longest.
+    /// Delivers the oldest buffer of queued packets.
     pub fn pop(&mut self, deliver: impl FnOnce(&[u8], &[Range<usize>])) {
         if let Some(mut room) = self.full.pop_front() {
             room.deliver(deliver);
@@ -146,12 +152,12 @@ impl DeliveryQueue {
         self.delivered += 1;
     }
 
-    /// Whether it holds more memory than one room.
+    /// Returns whether unused buffers are allocated.
     pub fn is_large(&self) -> bool {
         !self.free.is_empty()
     }
 
-    /// Gives back the memory that nothing waits in.
+    /// Frees the unused buffers.
     pub fn shrink(&mut self) {
         self.free = Vec::new();
     }
@@ -165,7 +171,8 @@ mod tests {
 
     const NONE: [u16; 0] = [];
 
-    /// Adds a TCP segment from this port, known by its mark; the marks of those that are delivered at once.
+    /// Enqueues a TCP segment from `port` with `mark` as its IP ID. Returns the marks of the
+    /// packets that were delivered immediately.
     fn arrive(queue: &mut DeliveryQueue, port: u8, length: u16, mark: u16, more: bool) -> Vec<u16> {
         let room = queue.room().expect("room");
         let place = room.used..room.used + usize::from(length);

@@ -1,10 +1,11 @@
-//! The one closed list of reasons for which a packet is not passed on; also the metric label.
+//! The exhaustive list of packet drop reasons, which also serve as metric labels.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! drop_reasons {
     ($($(#[$doc:meta])* $name:ident = $label:literal,)*) => {
-        /// Why a packet was dropped. Every drop of the packet path has exactly one of these.
+        /// The reason for dropping a packet. The packet path assigns exactly one reason to every
+        /// drop.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum DropReason {
             $($(#[$doc])* $name,)*
@@ -14,7 +15,7 @@ macro_rules! drop_reasons {
             /// All reasons, in the order of their declaration.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// The stable label of this reason in metrics, logs and status.
+            /// Returns the stable label used in metrics, logs and status.
             pub const fn label(self) -> &'static str {
                 match self { $(Self::$name => $label,)* }
             }
@@ -27,47 +28,52 @@ drop_reasons! {
     OutboundMalformed = "outbound_malformed",
     /// Outbound: no rule of the access list matches.
     NoPolicy = "no_policy",
-    /// Outbound: a rule says clear, but unencrypted traffic never leaves through this path.
+    /// Outbound: the packet matches a plaintext rule, but this path never sends unencrypted
+    /// traffic.
     PolicyClear = "policy_clear",
-    /// Outbound: a rule says encrypt and the group is receive only.
+    /// Outbound: the policy requires encryption, but the group is receive-only.
     ReceiveOnly = "receive_only",
-    /// Outbound: a rule says encrypt and no key is active (none yet, or all expired).
+    /// Outbound: the policy requires encryption, but no key is active (none received yet, or all
+    /// expired).
     NoSecurityAssociation = "no_security_association",
-    /// Outbound: the Sender-ID's counter under this key is used up (RFC 6054).
+    /// Outbound: the IV counter for this Sender-ID and key is exhausted (RFC 6054).
     CounterExhausted = "counter_exhausted",
-    /// Outbound: as much was sealed with this key as the policy allows (`lifetimeKilobytes`), and no other is there.
+    /// Outbound: the key has reached its volume limit (`lifetimeKilobytes`) and no other key is
+    /// available.
     VolumeExhausted = "volume_exhausted",
     /// Outbound: the SA needs pseudotime and the group has none.
     NoPseudotime = "no_pseudotime",
-    /// Outbound: larger than the path carries and must not be fragmented; the sender was told.
+    /// Outbound: the packet exceeds the path MTU and must not be fragmented. The sender is notified
+    /// by ICMP.
     TooBig = "too_big",
-    /// Outbound: the kernel refused the encrypted datagram (no route, no buffer, filtered).
+    /// Outbound: the kernel failed to send the encrypted datagram (no route, no buffer space, or
+    /// filtered).
     SendFailed = "send_failed",
-    /// Inbound: shorter than the smallest ESP packet, or not a whole number of words.
+    /// Inbound: shorter than the smallest ESP packet, or not a multiple of 4 bytes.
     EspMalformed = "esp_malformed",
     /// Inbound: larger than the receive buffer.
     ReceiveTruncated = "receive_truncated",
-    /// Inbound: an IKE datagram on the ESP port that nobody here wants.
+    /// Inbound: an IKE datagram on the ESP port that has no local handler.
     IkeDatagram = "ike_datagram",
     /// Inbound: no SA has this SPI.
     UnknownSpi = "unknown_spi",
-    /// Inbound: the SA's time has passed.
+    /// Inbound: the SA has expired.
     SecurityAssociationExpired = "security_association_expired",
-    /// Inbound: the SA is used with the other encapsulation.
+    /// Inbound: the packet's encapsulation (UDP or raw ESP) differs from the SA's.
     WrongEncapsulation = "wrong_encapsulation",
-    /// Inbound: the sender's counter was seen before or lies left of its window.
+    /// Inbound: the packet's counter is a duplicate or is older than the sender's replay window.
     Replayed = "replayed",
-    /// Inbound: the ICV does not fit.
+    /// Inbound: ICV verification failed.
     AuthenticationFailed = "authentication_failed",
-    /// Inbound: sent outside the pseudotime window (too old or ahead; not told apart).
+    /// Inbound: the timestamp is outside the pseudotime window, in either direction.
     OutsideTimeWindow = "outside_time_window",
     /// Inbound: the pseudotime header is missing, unexpected or malformed.
     DelayHeader = "delay_header",
     /// Inbound: the ESP trailer is not well formed.
     BadPadding = "bad_padding",
-    /// Inbound: the ESP next header does not fit the SA.
+    /// Inbound: the ESP Next Header does not match the SA's address family.
     UnexpectedNextHeader = "unexpected_next_header",
-    /// Inbound: a dummy packet (RFC 4303 §2.6), dropped as it should be.
+    /// Inbound: a dummy packet, which receivers must discard (RFC 4303 §2.6).
     Dummy = "dummy",
     /// Inbound: the inner packet is not a well-formed IP packet.
     InnerMalformed = "inner_malformed",
@@ -75,11 +81,12 @@ drop_reasons! {
     AddressMismatch = "address_mismatch",
     /// Inbound: the access list does not let this packet use this SA.
     SelectorMismatch = "selector_mismatch",
-    /// Inbound: congestion was marked on a packet whose sender does not understand it (RFC 6040).
+    /// Inbound: the outer header is marked ECN CE, but the inner packet is not ECN-capable
+    /// (RFC 6040).
     IllegalCongestionMark = "illegal_congestion_mark",
     /// Inbound: our own packet, reflected by a multicast network.
     OwnPacket = "own_packet",
-    /// Inbound: the TUN device refused the packet.
+    /// Inbound: writing the packet to the TUN device failed.
     TunWriteFailed = "tun_write_failed",
 }
 
@@ -94,21 +101,21 @@ impl Default for DropCounters {
 }
 
 impl DropCounters {
-    /// Counts `packets` dropped packets.
+    /// Adds `packets` to the counter for `reason`.
     pub fn add(&self, reason: DropReason, packets: u64) {
         if let Some(counter) = self.0.get(reason as usize) {
             counter.fetch_add(packets, Ordering::Relaxed);
         }
     }
 
-    /// Packets dropped so far for `reason`.
+    /// Returns the number of packets dropped for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
         self.0
             .get(reason as usize)
             .map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
-    /// Every reason with its count.
+    /// Iterates over all reasons and their counts.
     pub fn iter(&self) -> impl Iterator<Item = (DropReason, u64)> + '_ {
         DropReason::ALL
             .iter()

@@ -1,7 +1,7 @@
 //! The receiving side of the operator's feed ([`crds::feed`]).
 //!
-//! A [`Replica`] holds the state of one group on a member, [`Translations`] turns replicas into the translations of Services, and
-//! a [`Relay`] passes one stream on to all members of a node.
+//! A [`Replica`] holds a member's copy of one group's state. [`Translations`] derives Service DNAT
+//! entries from replicas. A [`Relay`] forwards one stream to all members on a node.
 
 mod observations;
 mod relay;

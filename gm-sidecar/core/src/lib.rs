@@ -1,8 +1,8 @@
-//! The group member's decisions: registration, SAs, policy, ESP; pure.
+//! Sans-I/O logic of the group member: registration, SAs, policy and ESP.
 //!
-//! Nothing in this crate opens a socket, reads a clock or draws a random number. The packet path
-//! (`sad`, `spd`, `esp`, `ip`) works in buffers its caller lends and reports every packet it does
-//! not pass on with a [`DropReason`].
+//! This crate never opens a socket, reads a clock or generates random numbers. The packet path
+//! (`sad`, `spd`, `esp`, `ip`) works in caller-provided buffers and reports every dropped packet
+//! with a [`DropReason`].
 
 pub mod backlog;
 pub mod data_plane;

@@ -1,6 +1,6 @@
-//! Whose packets were dropped last: for people who look for the sender that a counter does not name.
+//! Records the sources of recently dropped packets, which the drop counters do not identify.
 //!
-//! The room is bounded and taken once, so whoever makes up sources gains nothing by it.
+//! The table is bounded and preallocated, so spoofed source addresses cannot exhaust memory.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -8,26 +8,26 @@ use std::time::Instant;
 
 use crate::esp::SenderId;
 
-/// Sources remembered of one group.
+/// Maximum number of sources recorded per group.
 pub const MOST_OF_GROUP: usize = 50;
-/// Sources remembered of all groups together.
+/// Maximum number of sources recorded across all groups.
 const MOST: usize = 4 * MOST_OF_GROUP;
 
-/// What was wrong with a packet.
+/// The reason that an offender's packet was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Offence {
-    /// Its pseudotime lies further back than the time window allows.
+    /// The packet's pseudotime is before the time window.
     TooOld,
-    /// Its pseudotime lies further ahead than the time window allows.
+    /// The packet's pseudotime is after the time window.
     TooNew,
-    /// Its sequence number was seen before, or is older than what the window remembers.
+    /// The packet's sequence number is a duplicate or is older than the replay window.
     Replayed,
-    /// It came unencrypted, and a group protects it.
+    /// The packet belongs to a protected flow but arrived unencrypted.
     Clear,
 }
 
 impl Offence {
-    /// The stable word for it in status.
+    /// Returns the stable label used in status reports.
     pub const fn label(self) -> &'static str {
         match self {
             Self::TooOld => "too_old",
@@ -41,19 +41,20 @@ impl Offence {
 /// A source of packets that were dropped for one reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offender {
-    /// Number of the group that they concern.
+    /// ID of the group that the dropped packets belong to.
     pub group_id: u32,
     pub source: IpAddr,
-    /// The Sender-ID of the last of them; unencrypted packets have none.
+    /// The Sender-ID of the last dropped packet. `None` for unencrypted packets.
     pub sender_id: Option<SenderId>,
     pub offence: Offence,
-    /// How many there were.
+    /// Number of dropped packets.
     pub packets: u64,
     pub last_seen: Instant,
 }
 
 impl Offender {
-    /// Whether both are one line for people. The Sender-ID does not matter: a member has one for each of its queues.
+    /// Returns whether both records have the same group, source and offence. The Sender-ID is
+    /// ignored, because a member has one per queue.
     fn is(&self, other: &Self) -> bool {
         (self.group_id, self.source, self.offence) == (other.group_id, other.source, other.offence)
     }
@@ -67,19 +68,19 @@ impl Offender {
     }
 }
 
-/// The last of them, at most [`MOST_OF_GROUP`] of each group.
+/// The most recent offenders, at most [`MAX_OFFENDERS_PER_GROUP`] per group.
 #[derive(Debug)]
 pub struct Offenders(Vec<Offender>);
 
 impl Default for Offenders {
     fn default() -> Self {
-        // All of it at once: nothing is allocated while packets are dropped.
+        // Preallocate, so that dropping packets never allocates.
         Self(Vec::with_capacity(MOST))
     }
 }
 
 impl Offenders {
-    /// Takes note of dropped packets. Where there is no room, the source that was heard longest ago gives way.
+    /// Records dropped packets. If the table is full, replaces the least recently seen source.
     pub fn add(&mut self, new: Offender) {
         if let Some(known) = self.0.iter_mut().find(|known| known.is(&new)) {
             known.join(&new);
@@ -103,13 +104,14 @@ impl Offenders {
         }
     }
 
-    /// All of them, in no order.
+    /// Returns all offenders in no particular order.
     pub fn as_slice(&self) -> &[Offender] {
         &self.0
     }
 }
 
-/// The last offenders of a group out of what several lists hold, the latest first.
+/// Returns a group's offenders from `all`, most recent first. Merges duplicate records from
+/// different tables.
 pub fn last_of_group(group_id: u32, all: &[Offender]) -> Vec<Offender> {
     let mut last: Vec<Offender> = Vec::new();
     for one in all.iter().filter(|one| one.group_id == group_id) {
@@ -128,7 +130,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// A repeated packet of the host with this number.
+    /// Returns a record of one replayed packet from `10.0.0.<host>`.
     fn from(host: u8, group_id: u32, last_seen: Instant) -> Offender {
         Offender {
             group_id,
@@ -140,7 +142,7 @@ mod tests {
         }
     }
 
-    /// Last octets of the sources of a group, the latest first.
+    /// Returns the host numbers of a group's offenders, most recent first.
     fn hosts(group_id: u32, all: &[Offender]) -> Vec<u32> {
         last_of_group(group_id, all)
             .iter()
@@ -159,14 +161,14 @@ mod tests {
         }
         let last: Vec<u32> = (11..=60).rev().collect();
         assert_eq!(hosts(1, offenders.as_slice()), last);
-        // Heard again, host 11 stays and 12 is the next to go.
+        // Host 11 is seen again, so host 12 is evicted instead.
         offenders.add(from(11, 1, at(61)));
         offenders.add(from(62, 1, at(62)));
         let last: Vec<u32> = [62, 11].into_iter().chain((13..=60).rev()).collect();
         assert_eq!(hosts(1, offenders.as_slice()), last);
         let again = last_of_group(1, offenders.as_slice())[1];
         assert_eq!((again.packets, again.last_seen), (2, at(61)));
-        // What is told late does not push out what came after it.
+        // A record that is reported late does not evict newer records.
         offenders.add(from(99, 1, at(2)));
         assert!(!hosts(1, offenders.as_slice()).contains(&99));
     }

@@ -1,8 +1,9 @@
-//! The Security Policy Database: one ordered access list, first match decides.
+//! The Security Policy Database: an ordered access list in which the first match wins.
 //!
-//! The list is what the member's own exclusions and the rules of its groups give when written one after the other. A packet
-//! no rule matches is dropped. A fragment that does not show its ports is taken to match a rule to encrypt and not to match
-//! a rule to leave clear, whatever ports the rules name, so that doubt never ends unencrypted text (RFC 4301 §7).
+//! The list consists of the member's local bypass selectors followed by each group's rules. Packets
+//! that match no rule are dropped. Non-initial fragments have no ports, so they match port-specific
+//! rules that encrypt but not those that allow plaintext. An ambiguous packet is thus never sent
+//! unencrypted (RFC 4301 §7).
 
 use std::ops::RangeInclusive;
 
@@ -12,7 +13,8 @@ pub use gikev2::wire::AddressRange;
 use crate::ip::Family;
 use crate::ip::flow::{Flow, number};
 
-/// Addresses, protocol and ports of one rule. Source and destination are of one family.
+/// The addresses, protocol and ports that a rule matches. Source and destination have the same
+/// address family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selector {
     pub source: AddressRange,
@@ -25,34 +27,35 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns whether the rule matches traffic between the pods of its group ([`MEMBERS`]). The kernel checks the roster.
+    /// Returns whether the rule matches traffic between the pods of its group ([`MEMBERS`]). The
+    /// kernel checks the roster.
     pub fn is_between_members(&self) -> bool {
         self.source == self.destination && MEMBERS.map(AddressRange::network).contains(&self.source)
     }
 }
 
-/// What happens to a packet that matches.
+/// The action for packets that match a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Not encrypted. Such packets are kept away from the packet path by the kernel's routes; if one arrives nevertheless it
-    /// is dropped, never sent unencrypted.
+    /// Do not encrypt. The kernel routes such packets around the packet path. Any that still reach
+    /// the packet path are dropped.
     Clear,
-    /// Sealed with an SA of this association number.
+    /// Encrypt with an SA of the given association.
     Protect {
         /// Number of the association.
         association: u16,
     },
 }
 
-/// One line of a group's access list.
+/// A rule in a group's access list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     pub selector: Selector,
-    /// What happens to them.
+    /// The action for packets that match `selector`.
     pub action: Action,
 }
 
-/// What the list says about a flow.
+/// The result of an access list lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     NoRule,
@@ -65,7 +68,7 @@ pub enum Verdict {
     },
 }
 
-/// The access list in the form that is searched.
+/// The merged access list, compiled for lookup.
 #[derive(Debug, Default)]
 pub struct AccessList {
     v4: Vec<Line>,
@@ -78,10 +81,10 @@ struct Line {
     destination: RangeInclusive<u128>,
     protocol: Option<u8>,
     ports: Option<(RangeInclusive<u16>, RangeInclusive<u16>)>,
-    /// `None` for the member's own exclusions.
+    /// Index of the rule's group, or `None` for a local bypass rule.
     group: Option<u16>,
     action: Action,
-    /// Whether the rule is between members. Its ranges then contain all addresses.
+    /// Whether this is a member-to-member rule. Its ranges then contain all addresses.
     between_members: bool,
 }
 
@@ -114,8 +117,8 @@ impl Line {
 }
 
 impl AccessList {
-    /// Writes the lists one after the other: the member's own exclusions, then each group's rules.
-    /// Rules whose source and destination are of different families match nothing and are left out.
+    /// Concatenates the local bypass selectors and each group's rules. Skips rules that mix address
+    /// families, because they cannot match.
     pub fn new<'a>(
         bypass: impl IntoIterator<Item = &'a Selector>,
         groups: impl IntoIterator<Item = &'a [Rule]>,
@@ -172,20 +175,21 @@ impl AccessList {
         }
     }
 
-    /// What the whole list says about an outgoing flow.
+    /// Returns the verdict of the whole list for an outbound flow.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         let lines = self.lines(flow.family).iter();
         decide(lines.filter(|line| line.matches(flow)))
     }
 
-    /// What one group's rules alone say: an incoming packet is judged by its sender's list, which
-    /// has the group's rules but not our exclusions.
+    /// Returns the verdict of one group's rules. Used for inbound packets, whose sender applied the
+    /// group's rules but not this member's bypass list.
     pub fn lookup_in_group(&self, flow: &Flow, group: u16) -> Verdict {
         let lines = self.lines(flow.family).iter();
         decide(lines.filter(|line| line.group == Some(group) && line.matches(flow)))
     }
 
-    /// Whether any rule of `group` to encrypt covers these addresses, ports left aside.
+    /// Returns whether any address-based protect rule of `group` matches these addresses, ignoring
+    /// protocol and ports.
     pub fn covers(&self, family: Family, source: u128, destination: u128, group: u16) -> bool {
         self.lines(family).iter().any(|line| {
             line.group == Some(group)
@@ -196,17 +200,18 @@ impl AccessList {
         })
     }
 
-    /// Returns whether `group` has a rule between members.
+    /// Returns whether `group` has a member-to-member rule.
     pub fn has_member_rule(&self, family: Family, group: u16) -> bool {
         let mut lines = self.lines(family).iter();
         lines.any(|line| line.group == Some(group) && line.between_members)
     }
 }
 
-/// Returns the verdict of the first matching line.
+/// Returns the verdict of the first matching rule.
 ///
-/// The packet path does not know the roster. So a rule between members gives way to the next rule with networks if that one
-/// encrypts too: the other end may be a gateway, which knows only that rule.
+/// As an exception, the next address-based rule overrides a member-to-member rule if it also
+/// encrypts. The packet path has no roster, and the peer may be a gateway that only applies the
+/// address-based rule.
 fn decide<'a>(mut matching: impl Iterator<Item = &'a Line>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;
@@ -220,9 +225,11 @@ fn decide<'a>(mut matching: impl Iterator<Item = &'a Line>) -> Verdict {
     first.verdict()
 }
 
-/// Remembers what the list said about recent flows: the search costs the same for 1 rule or 1000.
+/// A cache of recent flows' verdicts, which makes the lookup cost independent of the number of
+/// rules.
 ///
-/// One place per hash, newer flows displace older ones, nothing is allocated after creation.
+/// The cache is direct-mapped, so a new flow evicts a colliding flow. It never allocates after
+/// creation.
 #[derive(Debug)]
 pub struct FlowCache<T> {
     entries: Box<[Option<(Flow, T)>]>,
@@ -230,7 +237,7 @@ pub struct FlowCache<T> {
 }
 
 impl<T: Copy> FlowCache<T> {
-    /// Places in the cache; a power of two.
+    /// Number of cache slots. A power of two.
     const ENTRIES: usize = 1024;
 
     pub fn new() -> Self {
@@ -240,7 +247,8 @@ impl<T: Copy> FlowCache<T> {
         }
     }
 
-    /// What is remembered about `flow` for this generation of the policy, or what `search` says.
+    /// Returns the cached value for `flow`, calling `search` on a miss. Clears the cache if the
+    /// policy `generation` has changed.
     #[inline]
     pub fn get_or(&mut self, generation: u64, flow: &Flow, search: impl FnOnce() -> T) -> T {
         if self.generation != generation {

@@ -1,4 +1,4 @@
-//! The flows of a configuration as the packet path and the firewall rules need them.
+//! Converts configured flows into traffic selectors for the data path and the firewall.
 
 use std::ops::RangeInclusive;
 
@@ -8,7 +8,7 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
-/// The selectors these entries stand for: one per family and pair of port ranges.
+/// Expands `entries` into one selector per IP family and pair of port ranges.
 pub(crate) fn selectors(entries: &[FlowEntry]) -> Vec<Selector> {
     entries.iter().flat_map(of_entry).collect()
 }

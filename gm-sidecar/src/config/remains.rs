@@ -1,4 +1,5 @@
-//! What firewall rules need, from a file in which something is wrong: a mistake in it must not let traffic go unencrypted.
+//! Derives fallback firewall rules from an invalid configuration file, so that a mistake in the
+//! file cannot let traffic pass unencrypted.
 
 use std::path::Path;
 
@@ -14,18 +15,19 @@ use crds::member_config::{
 use super::selectors;
 use crate::guard::Guard;
 
-/// Firewall rules for a member whose configuration cannot be used.
+/// Firewall rules for a member whose configuration is invalid.
 #[derive(Debug)]
 pub struct Remains {
-    /// For whom they are.
+    /// Firewall settings recovered from the configuration file.
     pub guard: Guard,
     pub plan: TrafficPlan,
 }
 
 impl Remains {
-    /// What can be told from the file at `path`; `None` when it does not name the member.
+    /// Builds the rules from the readable fields of the file at `path`. Returns `None` if the file
+    /// has no valid member name.
     pub fn read(path: &Path) -> Option<Self> {
-        // What can be read of it counts, whatever else is wrong with it.
+        // Use the readable parts of the file even if its encoding is invalid.
         let octets = std::fs::read(path).ok()?;
         match runtime::text::decode(&octets) {
             Ok(text) => Self::parse(&text),
@@ -78,7 +80,8 @@ impl Remains {
     }
 }
 
-/// The fields of the file that can be read, each for itself: a line that is no YAML spoils no more than its own field.
+/// Parses each top-level field separately, so that a YAML syntax error affects only the field that
+/// contains it.
 fn fields(text: &str) -> Map<String, Value> {
     let mut parts: Vec<String> = Vec::new();
     for line in text.lines() {

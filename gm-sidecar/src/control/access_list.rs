@@ -1,9 +1,9 @@
-//! The merged access list as people and programs read it: every entry with where it came from.
+//! Status report of the merged access list, including the origin of each entry.
 
 pub use crds::member_report::AccessEntryReport;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 
-/// The list in force.
+/// Returns the report of the active access list.
 pub fn access_list(plan: &TrafficPlan) -> Vec<AccessEntryReport> {
     let entry = |(index, entry): (usize, &PlanEntry)| AccessEntryReport {
         number: index.saturating_add(1),

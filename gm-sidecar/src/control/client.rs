@@ -1,4 +1,4 @@
-//! One request to a member's control socket.
+//! Blocking client for a member's control socket.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -9,29 +9,31 @@ use runtime::unix_http;
 
 use super::report::Report;
 
-/// Why a member did not do what was asked.
+/// Error from a control socket request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{socket}: no answer: {cause}; is the member running?")]
     NoAnswer { socket: String, cause: io::Error },
-    /// The answer is not what a member says.
+    /// The response has an unexpected status or body.
     #[error("{socket}: unexpected answer: {answer}")]
     Unexpected { socket: String, answer: String },
 }
 
-/// The state of the member that listens on `socket`.
+/// Fetches the status of the member that listens on `socket`.
 pub fn status(socket: &Path) -> Result<Report, ClientError> {
     let body = request(socket, "GET", "/v1/status", String::new())?;
     serde_json::from_str(&body).map_err(|error| unexpected_response(socket, error))
 }
 
-/// Has the member that listens on `socket` register again with all its groups. With `fresh` it forgets keys and policy first.
+/// Makes the member that listens on `socket` re-register with all its groups. With `fresh`, the
+/// member discards its keys and policy first.
 pub fn reregister(socket: &Path, fresh: bool) -> Result<(), ClientError> {
     let body = serde_json::json!({ "fresh": fresh }).to_string();
     request(socket, "POST", "/v1/reregister", body).map(drop)
 }
 
-/// Who listens on `socket`, in words; `None` when nobody does.
+/// Describes the process that listens on `socket`, for use in messages. Returns `None` if there is
+/// no listener.
 pub fn listener(socket: &Path) -> Option<String> {
     Some(match listening_process(socket)? {
         0 => "a process".to_owned(),
@@ -39,7 +41,8 @@ pub fn listener(socket: &Path) -> Option<String> {
     })
 }
 
-/// The same as a number, which is 0 for a process of another container.
+/// Returns the PID of the process that listens on `socket`, or 0 if the process is in another
+/// container.
 pub(crate) fn listening_process(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;
     Some(getsockopt(&stream, PeerCredentials).map_or(0, |peer| peer.pid()))

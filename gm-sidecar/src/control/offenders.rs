@@ -1,11 +1,12 @@
-//! Whose packets a member dropped last, as people and programs read it.
+//! Status report of the senders whose packets the member dropped most recently.
 
 use std::time::Instant;
 
 use gm_core::member::OffenderReport;
 use gm_core::offenders::{Offender, last_of_group};
 
-/// Those of a group, the latest first, out of what the packet path and the firewall rules know.
+/// Returns the senders of dropped packets in one group, most recent first. `all` holds the records
+/// of the data path and the firewall.
 pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
     let report = |last: &Offender| OffenderReport {
         source: last.source.to_string(),

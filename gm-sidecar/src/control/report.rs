@@ -24,9 +24,9 @@ pub(crate) fn replay_windows(usage: WindowUsage) -> ReplayWindowReport {
     }
 }
 
-/// Fills in what the packet path counted for each of `keys`.
+/// Copies the data path's per-SA counters into the matching `keys`.
 pub(crate) fn count_packets(keys: &mut [TrafficKeyReport], statistics: &[SaStatistics]) {
-    // From the end: of SAs with one SPI the first counts.
+    // Iterate in reverse so that the first SA wins if several share an SPI.
     for used in statistics.iter().rev() {
         let spi = used.spi.to_string();
         for key in keys.iter_mut().filter(|key| key.spi == spi) {

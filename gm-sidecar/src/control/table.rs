@@ -1,11 +1,11 @@
-//! The state of a member as text for people.
+//! Renders a member's status as human-readable text.
 
 use crds::member_config::KeyProtocol;
 use gm_core::member::{GroupReport, OffenderReport, TrafficKeyReport};
 
 use super::report::{DeviceReport, PacketReport, ReplayWindowReport, Report};
 
-/// Names of protocols (IANA protocol-numbers).
+/// Names of common IP protocols, by IANA protocol number.
 const PROTOCOLS: [(&str, &str); 8] = [
     ("1", "ICMP"),
     ("2", "IGMP"),
@@ -17,7 +17,7 @@ const PROTOCOLS: [(&str, &str); 8] = [
     ("89", "OSPF"),
 ];
 
-/// A report as lines of text.
+/// Renders `report` as multi-line text.
 pub fn render(report: &Report) -> String {
     let ready = match (&report.not_ready, report.ready) {
         (_, true) => "ready".to_owned(),
@@ -71,7 +71,8 @@ pub fn render(report: &Report) -> String {
     lines.join("\n") + "\n"
 }
 
-/// A flow in the words of people: `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
+/// Formats a flow with protocol names and single ports, such as
+/// `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
 fn flow(written: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     let mut rest = written.split(' ').peekable();

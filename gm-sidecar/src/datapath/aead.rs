@@ -1,4 +1,5 @@
-//! Packet ciphers: ring and aws-lc-rs behind one trait, the faster one on this processor chosen at start.
+//! AEAD backends for ESP. Benchmarks ring and aws-lc-rs at startup and uses the library that is
+//! faster on this CPU.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +7,11 @@ use gm_core::esp::aead::ICV;
 use gm_core::esp::{AeadProvider, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, KeyMaterial};
 
-/// How long the comparison takes.
+/// Total duration of the startup benchmark.
 const TRIAL: Duration = Duration::from_millis(4);
-/// Packets that a library seals and opens in one turn.
+/// Number of packets that a backend seals and opens in one benchmark round.
 const TURN: u64 = 8;
-/// Octets of each: a full one on an Ethernet path.
+/// Length of a benchmark packet in bytes, about a full-size packet on Ethernet.
 const TRIAL_LENGTH: usize = 1400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +21,7 @@ pub(super) enum Backend {
 }
 
 impl Backend {
-    /// The name shown in the log.
+    /// Returns the library's name, for logging.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Ring => "ring",
@@ -28,9 +29,10 @@ impl Backend {
         }
     }
 
-    /// The library that seals and opens AES-256-GCM in less time, right now on this processor.
+    /// Returns the backend that seals and opens AES-256-GCM faster on this CPU.
     ///
-    /// They take turns, and the shortest turn of each counts: whoever else the processor works for only makes turns longer.
+    /// The backends run in alternating rounds. Only the fastest round of each is compared, because
+    /// other load on the CPU can only slow a round down.
     pub(super) fn fastest() -> Self {
         let Ok(material) = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x5a; 36]) else {
             return Self::Ring;
@@ -57,7 +59,8 @@ impl Backend {
     }
 }
 
-/// The time that [`TURN`] packets take. The key is thrown away, so nonces do not matter.
+/// Measures the time to seal and open [`PACKETS_PER_ROUND`] packets. Nonce reuse is harmless here
+/// because the key is a throwaway.
 fn turn(key: &dyn PacketAead) -> Duration {
     let mut packet = [0; TRIAL_LENGTH + ICV];
     let start = Instant::now();
@@ -73,14 +76,14 @@ fn turn(key: &dyn PacketAead) -> Duration {
     start.elapsed()
 }
 
-/// The chosen library, with a key of this process for fingerprints.
+/// The selected AEAD backend, plus a per-process HMAC key for key fingerprints.
 pub struct Provider {
     backend: Backend,
     fingerprints: ring::hmac::Key,
 }
 
 impl Provider {
-    /// Compares the libraries and takes the faster one.
+    /// Benchmarks the backends and creates a provider with the fastest.
     pub fn choose() -> Self {
         let seed: [u8; 32] = runtime::entropy::bytes();
         Self {
@@ -110,7 +113,7 @@ impl AeadProvider for Provider {
     }
 }
 
-/// Both libraries have the same interface; each gets a module of its own from this one text.
+/// Generates the backend module for ring or aws-lc-rs, which have the same API.
 macro_rules! backend {
     ($module:ident, $library:ident) => {
         mod $module {
@@ -204,7 +207,7 @@ mod tests {
         }
     }
 
-    /// RFC 7634 appendix A.
+    /// Test vector from RFC 7634 appendix A.
     #[test]
     fn chacha20_poly1305_seals_the_example_of_its_rfc() {
         let material: Vec<u8> = (0x80..=0x9f).chain(0xa0..=0xa3).collect();

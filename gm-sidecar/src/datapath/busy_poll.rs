@@ -1,43 +1,46 @@
-//! How long a packet thread looks for more before it sleeps.
+//! Busy polling and receive coalescing for the packet threads.
 //!
-//! To wake a sleeping thread, and often its processor, costs more than to open a burst of packets. In a steady flow the
-//! next packet comes sooner than that, so a thread that found nothing looks for a moment longer. It gives way to every
-//! other thread meanwhile, and only a small part of its time may go into looking in vain: no traffic costs nothing.
+//! Waking a sleeping thread, and often its CPU, costs more than decrypting a burst of packets. In a
+//! steady flow the next packet arrives sooner than that, so a thread busy-polls briefly before it
+//! sleeps. The thread yields between polls, and a budget limits unsuccessful polling to a small
+//! share of its time. An idle thread uses no CPU.
 //!
-//! Where the kernel hands over packet by packet (IP protocol 50), a thread that is always there for the next one gets each
-//! alone: the sender pays for a wake-up each time, and nothing can be joined on its way to the application. In a dense flow
-//! it sleeps for a moment instead, as network cards hold back their interrupts.
+//! The kernel delivers raw ESP (IP protocol 50) one packet at a time. If the thread read each
+//! packet immediately, the sender would pay for a wakeup per packet and no segments could be
+//! coalesced for the application. At high packet rates the thread therefore sleeps briefly between
+//! reads, like interrupt coalescing in a NIC.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollTimeout, poll};
 
-/// How long a thread looks. Longer takes time from the applications where processors are few: with 200 µs on two
-/// processors, one stream of TCP was a fifth slower than with 60 µs.
+/// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
+/// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
 const LOOK: Duration = Duration::from_micros(60);
-/// Of a thread's time, at most one part in so many is spent on looking in vain.
+/// Limit on unsuccessful busy polling: at most `1 / BUDGET_DIVISOR` of a thread's time.
 const SHARE: u32 = 16;
-/// What is saved of that while there is nothing to look for.
+/// Maximum busy-poll budget that an idle thread can accumulate.
 const MOST_SAVED: Duration = Duration::from_millis(5);
 
-/// Arrivals in a [`PERIOD`] that make a flow dense. A request and its answer never do, nor do bursts that the kernel joined.
+/// Number of arrivals per [`RATE_WINDOW`] at which receive coalescing starts. Request/response
+/// traffic and GRO batches stay below this rate.
 const DENSE: u32 = 32;
 const PERIOD: Duration = Duration::from_millis(1);
-/// How long the packets of a dense flow gather.
+/// How long the thread sleeps at high packet rates to let packets accumulate.
 const GATHER: Duration = Duration::from_micros(50);
-/// What the kernel may add to that, in nanoseconds; 50,000 unless asked otherwise.
+/// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK: libc::c_ulong = 1_000;
 
-/// Packets that come one by one, as questions and answers do, are at least so far apart.
+/// Minimum gap between packets for traffic to count as sparse, as request/response traffic is.
 const APART: Duration = Duration::from_micros(30);
-/// Octets at most that are one packet and not several that the kernel joined.
+/// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const ONE_PACKET: u64 = 2048;
 
-/// How long memory for a stream's packets is kept after the last packet, in milliseconds.
+/// Idle time after which a thread frees its bulk-transfer buffers, in milliseconds.
 const REST: u16 = 1000;
 
-/// How densely packets arrive.
+/// Estimator of the packet arrival rate.
 #[derive(Debug)]
 struct Density {
     since: Instant,
@@ -54,7 +57,7 @@ impl Density {
         }
     }
 
-    /// Takes note of what arrived since the last call.
+    /// Records the number of arrivals since the last call.
     fn count(&mut self, now: Instant, arrivals: u32) {
         self.arrivals = self.arrivals.saturating_add(arrivals);
         let passed = now.saturating_duration_since(self.since);
@@ -69,7 +72,7 @@ impl Density {
     }
 }
 
-/// The time a thread may still spend on looking in vain.
+/// Time that a thread may still spend on unsuccessful busy polling.
 #[derive(Debug)]
 struct Budget {
     left: Duration,
@@ -84,7 +87,7 @@ impl Budget {
         }
     }
 
-    /// Whether the wait that begins now begins with a look.
+    /// Refills the budget and returns whether it covers one round of busy polling.
     fn allows_a_look(&mut self, now: Instant) -> bool {
         let earned = now.saturating_duration_since(self.since) / SHARE;
         self.left = self.left.saturating_add(earned).min(MOST_SAVED);
@@ -92,31 +95,33 @@ impl Budget {
         self.left >= LOOK
     }
 
-    /// Takes note of a look that found nothing.
+    /// Deducts the duration of an unsuccessful busy poll from the budget.
     fn spend(&mut self, looked: Duration) {
         self.left = self.left.saturating_sub(looked);
     }
 }
 
-/// One thread's way to wait.
+/// Wait strategy of one packet thread.
 #[derive(Debug)]
 pub(super) struct BusyPoll {
     budget: Budget,
     density: Density,
-    /// Something waited already when the thread last turned to wait.
+    /// Whether the last read left packets queued in the kernel.
     behind: bool,
-    /// The thread last found one packet and no more.
+    /// Whether the last read returned exactly one packet.
     single: bool,
-    /// The last wait was a long one.
+    /// Whether the last wait lasted at least `MIN_SPARSE_GAP`.
     apart: bool,
-    /// With one processor, looking only keeps others from working.
+    /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
+    /// other threads.
     alone: bool,
 }
 
 impl BusyPoll {
-    /// For the thread that calls.
+    /// Creates the wait strategy for the calling thread and lowers that thread's timer slack.
     pub(super) fn new() -> Self {
-        // With the ordinary slack packets gather for twice as long, which costs latency and nothing else.
+        // Ignore failure: the default timer slack doubles the coalescing delay, which only adds
+        // latency.
         let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK);
         let now = Instant::now();
         Self {
@@ -129,26 +134,27 @@ impl BusyPoll {
         }
     }
 
-    /// Takes note of what the thread found when it last looked: datagrams, or bursts that the kernel joined; and whether it
-    /// left some where they were.
+    /// Records how many datagrams or GRO batches the last read returned. `more` means that packets
+    /// are still queued in the kernel.
     pub(super) fn found(&mut self, now: Instant, arrivals: u32, more: bool) {
         self.density.count(now, arrivals);
         self.behind = more;
     }
 
-    /// Takes note of how many packets, or bursts that the kernel joined, the last wait brought, and of their octets.
+    /// Records the number of packets (or GSO/GRO batches) and bytes read after the last wait.
     pub(super) fn brought(&mut self, packets: u32, octets: u64) {
         self.single = packets == 1 && octets <= ONE_PACKET;
     }
 
-    /// Whether packets come one by one. Then each is best sent on before the thread looks for another: there is none.
+    /// Returns whether packets are arriving one at a time. The thread should then forward each
+    /// packet immediately, because a second read would find nothing.
     pub(super) fn one_by_one(&self) -> bool {
         self.single && self.apart
     }
 
-    /// Waits until one of `sources` is ready. A thread that holds memory for a stream waits no longer than [`REST`], and gives
-    /// the memory back when the answer is `false`.
-    /// Errors: The kernel's answer; an interrupted wait is a wait that ended.
+    /// Waits until one of `sources` is ready. With `holds_memory`, returns `false` after
+    /// [`BUFFER_IDLE_TIMEOUT_MS`] so that the caller can free its bulk-transfer buffers. Errors:
+    /// Returns the error from `poll`. Callers can treat `EINTR` as a spurious wakeup.
     pub(super) fn wait(
         &mut self,
         sources: &mut [PollFd<'_>],
@@ -185,7 +191,8 @@ impl BusyPoll {
     }
 }
 
-/// Looks at least once, however late it is.
+/// Busy-polls `sources` until one is ready or `SPIN_DURATION` has passed since `start`. Always
+/// polls at least once.
 fn look(sources: &mut [PollFd<'_>], begin: Instant) -> nix::Result<bool> {
     loop {
         if poll(sources, PollTimeout::ZERO)? > 0 {
@@ -204,7 +211,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_micros(100);
 
-    /// Of `waits`, one in each 100 µs, how many begin with a look when none finds anything.
+    /// Simulates `waits` unsuccessful waits, 100 µs apart, and returns how many of them
+    /// busy-polled.
     fn looks_in_vain(budget: &mut Budget, from: Instant, waits: u32) -> u32 {
         (0..waits)
             .filter(|&wait| {

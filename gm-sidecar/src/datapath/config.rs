@@ -1,37 +1,42 @@
-//! What the packet path is told at start.
+//! Startup configuration of the data path.
 
 use std::io;
 
 use gm_core::sad::Queues;
 
-/// Settings that hold for the life of the process.
+/// Data path settings that are fixed for the lifetime of the process.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Name of the member, which kernel objects carry.
+    /// Member name, used in the names of kernel objects.
     pub member: String,
-    /// Interfaces at which raw ESP is taken past the IP stack; none leaves it to the stack.
+    /// Interfaces on which inbound raw ESP bypasses the IP stack. An empty list disables this fast
+    /// path.
     pub interfaces: Vec<String>,
     /// Name of the TUN device to create.
     pub tun_name: String,
-    /// Octets of the largest packet the outer interface carries; the TUN's MTU is derived from it
-    /// and, on every install, from what the installed SAs need.
+    /// MTU of the outer interface, in bytes. Each install derives the TUN MTU from this value and
+    /// the overhead of the installed SAs.
     pub link_mtu: u16,
-    /// Mark on every socket (`SO_MARK`): routing sends marked packets past the TUN. 0 for none.
+    /// `SO_MARK` value for all sockets, or 0 for none. Policy routing keeps marked packets out of
+    /// the TUN device.
     pub mark: u32,
-    /// The UDP port of ESP in UDP.
+    /// Port for UDP-encapsulated ESP.
     pub udp_port: u16,
     /// Whether to open UDP sockets.
     pub udp: bool,
-    /// Whether to open raw ESP (protocol 50) sockets where the process may; [`super::Handle::carries`] tells.
+    /// Whether to open raw ESP (protocol 50) sockets if the process has permission. Check the
+    /// result with [`super::Handle::supports`].
     pub raw: bool,
-    /// Further UDP source ports over which inner flows are spread, 0 to send from `udp_port` only.
+    /// Number of additional UDP source ports to spread inner flows over. With 0, all packets are
+    /// sent from `udp_port`.
     pub extra_source_ports: u8,
-    /// Interface index for outgoing multicast; 0 leaves it to the routes.
+    /// Interface index for outgoing multicast, or 0 to use the routing table.
     pub multicast_interface: u32,
-    /// Whether the host forwards packets of others: then routers tell those, and not us, what a path carries.
+    /// Whether this host forwards traffic for other hosts. Routers then address ICMP path MTU
+    /// errors to those hosts, so the data path has to capture the errors.
     pub forwards: bool,
-    /// Queues of the device and of the ESP port, each with a sending and a receiving thread. More than one pays where
-    /// there are more than two processors.
+    /// Number of queues on the TUN device and the ESP port. Each queue has a send and a receive
+    /// thread. Multiple queues help only with more than two CPUs.
     pub queues: Queues,
 }
 
@@ -54,19 +59,19 @@ impl Default for Config {
     }
 }
 
-/// Why the packet path could not start.
+/// Error starting the data path.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The TUN device was refused.
+    /// The TUN device could not be created or configured.
     #[error("cannot create TUN device {name:?}")]
     Tun { name: String, source: io::Error },
-    /// A socket was refused.
+    /// A socket could not be opened or configured.
     #[error("cannot open the {what} socket")]
     Socket {
         what: &'static str,
         source: io::Error,
     },
-    /// Neither UDP nor raw ESP was asked for, or no address family is available.
+    /// Neither UDP nor raw ESP is enabled, or no address family is available.
     #[error("no ESP socket is configured or available")]
     NoCarrier,
     /// A thread could not be started.

@@ -1,4 +1,5 @@
-//! Writing inner packets to the TUN, joined where the kernel takes that.
+//! Writes decrypted packets to the TUN device, coalesced into GSO batches if the kernel supports
+//! them.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -8,16 +9,16 @@ use gm_core::ip::coalesce::{self, Accepts, MAX_SEGMENTS};
 use nix::errno::Errno;
 use nix::sys::uio::writev;
 
-/// What became of packets for the TUN.
+/// Counts of packets that were written to, or rejected by, the TUN device.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Delivered {
     pub(super) packets: u64,
-    /// Their octets.
+    /// Total length of the delivered packets.
     pub(super) octets: u64,
     pub(super) refused: u64,
 }
 
-/// Writes the packets at `places` of `buffer`, in their order.
+/// Writes the packets at `ranges` in `buffer` to the TUN device, in order.
 pub(super) fn deliver(
     tun: &OwnedFd,
     accepts: Accepts,
@@ -44,7 +45,7 @@ pub(super) fn deliver(
                 delivered.packets += now.len() as u64;
                 delivered.octets += now.iter().map(|place| place.len() as u64).sum::<u64>();
             }
-            // The kernel does not like this super-packet: its parts it may.
+            // The kernel rejected the GSO batch. Retry its packets individually.
             Err(Errno::EINVAL) if now.len() > 1 => {
                 let apart = deliver(tun, Accepts::default(), buffer, now);
                 delivered.packets += apart.packets;

@@ -1,9 +1,12 @@
-//! Raw ESP that arrives is taken before the IP stack spends time on it.
+//! Receive fast path that lets raw ESP bypass the IP stack.
 //!
-//! Routes, firewall rules and a raw socket cost more for a packet than to decrypt it. So once the stack gave us an authentic packet
-//! of a sender, those that follow are marked as they arrive: our packet sockets take what is marked, and the stack drops it. The mark
-//! alone decides, so that no packet comes twice or not at all. After a minute the stack is asked again. Fragments, packets longer
-//! than [`LONGEST`], IPv6 and multicast always go through the stack.
+//! Routing, firewall rules and a raw socket cost more per packet than decryption. Once an
+//! authenticated packet of a flow has arrived through the stack, an nftables ingress rule marks the
+//! flow's later packets. Our packet sockets receive the marked packets and the stack drops them.
+//! The mark alone selects the path, so no packet is duplicated or lost.
+//!
+//! After a minute the flow's entry expires and its packets use the stack again. Fragments, packets
+//! longer than [`MAX_PACKET_LEN`], IPv6 and multicast always use the stack.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -20,16 +23,16 @@ use runtime::lock;
 use super::sockets::Sockets;
 use crate::guard::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
 
-/// Octets of the longest packet that is taken past the stack.
+/// Maximum length of a packet on the fast path, in bytes.
 pub(super) const LONGEST: usize = 2047;
-/// How long the senders of new flows are gathered for one change of the rules.
+/// How long new flows are collected into one nftables update.
 const GATHERED: Duration = Duration::from_millis(500);
-/// How soon the same flow is told again.
+/// Minimum interval between two submissions of the same flow to the fast path.
 const AGAIN: Duration = Duration::from_secs(10);
-/// Flows that wait for the rules, and that are remembered by a thread.
+/// Maximum number of flows queued for the worker, and of flows tracked by each receive thread.
 const WAITING: usize = 1024;
 
-/// ESP packets of one sender to one destination.
+/// An ESP flow, identified by source, destination and SPI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Flow {
     pub(super) source: Ipv4Addr,
@@ -38,7 +41,7 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    /// That of an IPv4 packet.
+    /// Extracts the flow of an ESP packet. Returns `None` for IPv6 or a truncated packet.
     pub(super) fn of(packet: &[u8], header: &Header) -> Option<Self> {
         let (IpAddr::V4(source), IpAddr::V4(destination)) = (header.source, header.destination)
         else {
@@ -53,7 +56,8 @@ impl Flow {
     }
 }
 
-/// The rules, and the thread that changes them from the first flow on.
+/// The fast path's nftables rules and the worker thread that updates them. The worker starts with
+/// the first flow.
 pub(super) struct Diversion {
     rules: Rules,
     sockets: Vec<Arc<Sockets>>,
@@ -73,12 +77,13 @@ struct Rules {
     mark: u32,
 }
 
-/// What one receiving thread has told.
+/// Flows that one receive thread recently submitted to the fast path.
 #[derive(Default)]
 pub(super) struct Told(HashMap<Flow, Instant>);
 
 impl Told {
-    /// Whether to tell of a flow of which the stack gave us a packet.
+    /// Returns whether `flow` should be submitted to the fast path now, and records the submission
+    /// if so.
     pub(super) fn is_due(&mut self, flow: Flow, now: Instant) -> bool {
         let fresh = |told: &Instant| now.saturating_duration_since(*told) < AGAIN;
         if self.0.get(&flow).is_some_and(fresh) {
@@ -96,7 +101,7 @@ impl Told {
 }
 
 impl Diversion {
-    /// For packets that arrive at `interfaces`.
+    /// Creates the fast path for packets that arrive on `interfaces`.
     pub(super) fn new(
         member: &str,
         interfaces: &[String],
@@ -116,7 +121,9 @@ impl Diversion {
         }
     }
 
-    /// Takes the rules of an earlier process away, once: nobody would take what they mark. Due before the first raw ESP can be opened.
+    /// Removes the rules left by a previous process, because no socket would receive the packets
+    /// that they mark. Must be called before the first raw ESP SA is installed. Later calls do
+    /// nothing.
     pub(super) fn disinherit(&self) {
         self.inherited.call_once(|| {
             if !self.rules.interfaces.is_empty()
@@ -127,7 +134,7 @@ impl Diversion {
         });
     }
 
-    /// Has the packets of a flow taken past the stack, soon and where that is possible.
+    /// Queues `flow` to be moved to the fast path. This is asynchronous and best-effort.
     pub(super) fn divert(&self, flow: Flow) {
         if self.rules.interfaces.is_empty() {
             return;
@@ -144,12 +151,12 @@ impl Diversion {
                 .map(|thread| Worker { flows, thread });
         }
         if let Some(worker) = &*worker {
-            // It comes again.
+            // If the queue is full, the receive thread submits the flow again later.
             let _ = worker.flows.try_send(flow);
         }
     }
 
-    /// Takes the rules away, and returns when they are gone.
+    /// Stops the worker and blocks until it has removed the rules.
     pub(super) fn end(&self) {
         let worker = lock(&self.worker).take();
         if let Some(Worker { flows, thread }) = worker {
@@ -170,7 +177,8 @@ fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
         while let Ok(flow) = flows.recv_timeout(until.saturating_duration_since(Instant::now())) {
             together.push(flow);
         }
-        // Somebody may have removed all rules of this host.
+        // On failure, reinstall the table and retry: another process may have flushed the host's
+        // ruleset.
         let added = rules.add(&together);
         if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&together))) {
             tracing::debug!(%error, "cannot divert raw ESP");
@@ -192,7 +200,7 @@ fn table(member: &str) -> String {
     format!("getvpn_{member}_esp")
 }
 
-/// Removes the rules of `member`; does nothing when there are none.
+/// Removes the fast path rules of `member`, if there are any.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Netdev, &table(member))
 }
@@ -248,7 +256,7 @@ mod tests {
         spi: Spi(0x1234_5678),
     };
 
-    /// Whether what has arrived since the last call came past the stack, packet by packet.
+    /// Drains the sockets and returns, for each packet, whether it arrived on the fast path.
     fn arrived(sockets: &Sockets) -> Vec<bool> {
         let mut arrived = Vec::new();
         let mut buffer = [0; LONGEST];

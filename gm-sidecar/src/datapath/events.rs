@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use gm_core::esp::Spi;
 
-/// ESP arrived with an SPI that no installed SA has: perhaps a rekey was missed. Unauthenticated,
-/// so at most one a second is reported.
+/// Notification of an ESP packet whose SPI matches no installed SA, which may indicate a missed
+/// rekey. Such packets are unauthenticated, so at most one is reported per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownSpi {
     pub spi: Spi,
@@ -16,9 +16,9 @@ pub struct UnknownSpi {
 /// An IKE message that arrived on the ESP port (RFC 3948 §2.2), without its non-ESP marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IkeDatagram {
-    /// Where it came from.
+    /// Source address of the datagram.
     pub source: SocketAddr,
-    /// Where it was sent to.
+    /// Destination address of the datagram.
     pub destination: SocketAddr,
     pub message: Vec<u8>,
 }

@@ -1,7 +1,9 @@
-//! The device and the sockets of a packet path: opened, or taken over from the process before.
+//! File descriptors of the data path (TUN queues and sockets), either newly opened or inherited
+//! from the previous process.
 //!
-//! Between processes each file travels with one octet that says what it is: the device's queue, then its sockets, and so for each
-//! queue. An octet without a file ends the list.
+//! During a handover each descriptor is sent with a one-byte tag that identifies its kind. For each
+//! queue, the TUN descriptor comes first, followed by the sockets. A tag without a descriptor ends
+//! the list.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,10 +14,10 @@ use super::sockets::{Purpose, Sockets};
 use super::{Config, StartError, sys};
 
 const END: u8 = 0;
-/// The other numbers are those of [`Purpose`].
+/// Tag of a TUN queue. Sockets are tagged with their [`SocketKind`].
 const DEVICE: u8 = 1;
 
-/// What a packet path has open, by queue.
+/// TUN and socket descriptors of a data path, indexed by queue.
 pub struct Files {
     pub(super) devices: Vec<Arc<OwnedFd>>,
     pub(super) sockets: Vec<Arc<Sockets>>,
@@ -35,7 +37,7 @@ impl Files {
         })
     }
 
-    /// Shares them with the process at the other end.
+    /// Sends the descriptors to the peer process with `SCM_RIGHTS`.
     pub fn send(&self, mut to: &UnixStream) -> io::Result<()> {
         for (device, sockets) in self.devices.iter().zip(&self.sockets) {
             sys::send_file(to, DEVICE, device.as_fd())?;
@@ -48,7 +50,8 @@ impl Files {
         to.write_all(&[END])
     }
 
-    /// What the process at the other end shares. Its sockets have `mark`.
+    /// Receives the descriptors from the peer process. `mark` is the `SO_MARK` value already set on
+    /// the sockets.
     pub fn receive(from: &UnixStream, mark: u32) -> io::Result<Self> {
         let (mut devices, mut sockets) = (Vec::new(), Vec::new());
         while let (octet, Some(file)) = sys::receive_file(from)? {

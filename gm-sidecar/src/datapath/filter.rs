@@ -1,27 +1,28 @@
-//! Socket filters: programs of the classic BPF machine.
+//! Helpers for building classic BPF socket filters.
 
 use socket2::SockFilter;
 
-/// Code, operand and, for a comparison, how many instructions are skipped when it fails.
+/// BPF instruction: opcode, operand, and the jump offset if a comparison is false.
 pub(super) type Instruction = (u32, u32, u8);
 
 pub(super) const LOAD_OCTET: u32 = libc::BPF_LD | libc::BPF_B | libc::BPF_ABS;
 pub(super) const LOAD_16_BITS: u32 = libc::BPF_LD | libc::BPF_H | libc::BPF_ABS;
 pub(super) const LOAD_32_BITS: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
-/// Reads the length of an IPv4 header, behind which the next two load.
+/// Opcode that loads the IPv4 header length into the index register, as the base for indexed loads.
 pub(super) const SKIP_IPV4_HEADER: u32 = libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH;
 pub(super) const LOAD_16_BITS_BEHIND: u32 = libc::BPF_LD | libc::BPF_H | libc::BPF_IND;
 pub(super) const LOAD_32_BITS_BEHIND: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_IND;
-/// Goes on when the value is the operand.
+/// Opcode that falls through if the accumulator equals the operand, and jumps otherwise.
 pub(super) const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
 
-/// `instructions`, then one that takes a packet whole, and a last one that leaves it.
+/// Builds a filter from `instructions`, followed by an accept instruction and a final drop
+/// instruction.
 pub(super) fn program(instructions: &[Instruction]) -> Vec<SockFilter> {
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
     instructions
         .iter()
         .chain(&[(RETURN, u32::MAX, 0), (RETURN, 0, 0)])
-        // Codes have nine bits at most.
+        // The cast is lossless because opcodes have at most nine bits.
         .map(|&(code, operand, otherwise)| SockFilter::new(code as u16, 0, otherwise, operand))
         .collect()
 }

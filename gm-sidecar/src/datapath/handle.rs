@@ -1,4 +1,4 @@
-//! The owner's grip on a running packet path.
+//! Handle for controlling a running data path.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
@@ -25,17 +25,18 @@ use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
 use super::{Config, StartError, link, sys};
 
-/// Replay windows kept at most, of [`gm_core::sad::ReplayTable::OCTETS`] each.
+/// Maximum number of anti-replay windows. Each window uses [`gm_core::sad::ReplayTable::OCTETS`]
+/// bytes.
 const MOST_SENDERS: usize = 65_536;
-/// Packets that wait in the device. The kernel's own 500 are less than what arrives while the sending thread waits for
-/// its turn on a busy processor, a few milliseconds.
+/// Transmit queue length of the TUN device, in packets. The kernel's default of 500 overflows when
+/// the send thread waits a few milliseconds for a busy CPU.
 const QUEUE: u32 = 4096;
-/// IKE messages that wait for the owner.
+/// Capacity of the channel that passes IKE messages to the control plane.
 const IKE_QUEUE: usize = 256;
-/// Width of Sender-IDs until a group says another one.
+/// Sender-ID width assumed until a group's policy specifies one.
 const SENDER_ID_BITS: u8 = 24;
 
-/// A running packet path; dropping it stops the threads and removes the device.
+/// A running data path. Dropping the handle stops the threads and removes the TUN device.
 pub struct Handle {
     shared: Arc<Shared>,
     provider: Provider,
@@ -58,7 +59,8 @@ pub struct Handle {
 pub struct IkeSender(Arc<Sockets>);
 
 impl IkeSender {
-    /// Sends `message`, which has its non-ESP marker, from our address `local` to `remote`.
+    /// Sends `message` from `local` to `remote`. The message must already include the non-ESP
+    /// marker.
     pub fn send(&self, local: IpAddr, remote: SocketAddr, message: &[u8]) -> std::io::Result<()> {
         self.0.send_ike(local, remote, message)
     }
@@ -66,31 +68,31 @@ impl IkeSender {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CountersSnapshot {
-    /// What all queues carried together.
+    /// Traffic totals over all queues.
     pub totals: Totals,
-    /// What each queue carried.
+    /// Traffic totals per queue.
     pub queues: Vec<Totals>,
-    /// Every reason with its count, in declaration order.
+    /// Drop count for every `DropReason`, in declaration order.
     pub drops: Vec<(DropReason, u64)>,
 }
 
-/// Totals of one SA.
+/// Traffic counters of one SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaStatistics {
     pub spi: Spi,
     pub totals: Totals,
-    /// IVs left to our Sender-ID; `None` when we do not seal with it.
+    /// Number of IVs remaining for our Sender-ID, or `None` if the SA is not used for sending.
     pub counter_left: Option<u64>,
 }
 
-/// What a receiver knows of one sender on one SA.
+/// Receive statistics for one sender on one SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SenderStatistics {
     pub spi: Spi,
     pub sender_id: SenderId,
     pub highest_counter: u64,
     pub accepted_packets: u64,
-    /// Packets refused as repeated or too far back.
+    /// Packets rejected as duplicates or as older than the anti-replay window.
     pub replayed_packets: u64,
 }
 
@@ -173,7 +175,8 @@ impl Handle {
         Ok(handle)
     }
 
-    /// Starts a thread that is joined on drop; errors call it `what`.
+    /// Spawns a thread that is joined when the handle is dropped. `what` describes the thread in
+    /// error messages.
     fn spawn(
         &mut self,
         name: &str,
@@ -186,7 +189,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Sets up a device and sockets that are new.
+    /// Configures a newly created TUN device and its sockets.
     pub(super) fn prepare_device(&self) -> Result<(), StartError> {
         let tun_error = |source| StartError::Tun {
             name: self.tun_name.clone(),
@@ -210,24 +213,24 @@ impl Handle {
         Ok(())
     }
 
-    /// Lets the threads read packets.
+    /// Allows the packet threads to start reading packets.
     pub fn begin(&self) {
         self.shared.begin();
     }
 
-    /// The device and the sockets.
+    /// Returns the descriptors of the TUN device and the sockets.
     pub fn files(&self) -> &Files {
         &self.files
     }
 
-    /// Puts `data_plane` in force, whole. The TUN's MTU follows what its SAs need.
-    /// Fails when it contradicts itself; the one installed before stays in force.
+    /// Atomically installs `data_plane` and adjusts the TUN MTU to its SAs. If `data_plane` is
+    /// inconsistent, fails and keeps the previous data plane active.
     pub fn install(&self, data_plane: DataPlane) -> Result<(), InstallError> {
         let mut associations = data_plane.associations.iter();
         if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
             self.diversion.disinherit();
         }
-        // The registry's lock also keeps two installs in order.
+        // The registry lock also serializes concurrent installs.
         let mut registry = lock(&self.registry);
         let generation = self.shared.installed.load().generation() + 1;
         let installed = Installed::new(
@@ -252,7 +255,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Lets the kernel give each queue the packets of its senders.
+    /// Attaches the BPF filters that distribute inbound packets over the queues by Sender-ID.
     fn steer(&self, sender_id_bits: u8) -> std::io::Result<()> {
         if self.queues == Queues::ONE {
             return Ok(());
@@ -261,18 +264,19 @@ impl Handle {
         all.try_for_each(|(queue, sockets)| sockets.steer(queue, self.queues, sender_id_bits))
     }
 
-    /// A socket for requests about devices.
+    /// Returns an arbitrary socket, for interface ioctls.
     fn any_socket(&self) -> Option<RawFd> {
         let source = self.files.sockets.first()?.receivers().next()?;
         Some(source.socket.as_raw_fd())
     }
 
-    /// Says where copies of multicast go, and whether copies of others are accepted: in the groups that are named.
+    /// Sets the receivers for unicast copies of multicast packets, per group. Listing a group also
+    /// enables accepting such copies from other members.
     pub fn copy_multicast(&self, copies: MulticastCopies) {
         self.shared.copies.store(Arc::new(copies));
     }
 
-    /// Gives the device the MTU that the installed SAs leave.
+    /// Sets the TUN MTU to the inner MTU of the installed SAs.
     fn follow_mtu(&self) {
         let mtu = self.shared.installed.load().inner_mtu();
         if mtu == self.tun_mtu.load(Ordering::Relaxed) {
@@ -302,12 +306,13 @@ impl Handle {
         }
     }
 
-    /// Whose packets anti-replay dropped last, as each queue saw it; see [`gm_core::offenders::last_of_group`].
+    /// Returns each queue's records of the senders whose packets most recently failed anti-replay
+    /// checks. See [`gm_core::offenders::last_of_group`].
     pub fn offenders(&self) -> Vec<Offender> {
         self.shared.all_offenders()
     }
 
-    /// Totals of every SA installed now.
+    /// Returns the counters of every installed SA.
     pub fn sa_statistics(&self) -> Vec<SaStatistics> {
         let installed = self.shared.installed.load();
         installed
@@ -321,12 +326,13 @@ impl Handle {
             .collect()
     }
 
-    /// How much anti-replay remembers of senders.
+    /// Returns the number of current and evicted anti-replay windows.
     pub fn replay_windows(&self) -> WindowUsage {
         self.shared.windows.usage()
     }
 
-    /// What the receive side knows of each sender; holds the receiving threads up for a moment, so not for hot paths.
+    /// Returns receive statistics per sender. Briefly blocks the receive threads, so avoid calling
+    /// it on hot paths.
     pub fn sender_statistics(&self) -> Vec<SenderStatistics> {
         self.shared
             .windows
@@ -339,23 +345,26 @@ impl Handle {
             })
     }
 
-    /// Reports of unknown SPIs, at most one a second; `None` when already taken.
+    /// Takes the receiver for unknown-SPI events (at most one per second). Returns `None` if
+    /// already taken.
     pub fn unknown_spi_events(&self) -> Option<mpsc::Receiver<UnknownSpi>> {
         lock(&self.unknown_spi).take()
     }
 
-    /// IKE messages that arrive on the ESP port; `None` when already taken. Until taken they wait, a few of them.
+    /// Takes the receiver for IKE messages that arrive on the ESP port. Returns `None` if already
+    /// taken. Up to `IKE_QUEUE_LEN` messages are buffered in the meantime.
     pub fn ike_datagrams(&self) -> Option<mpsc::Receiver<IkeDatagram>> {
         lock(&self.ike).take()
     }
 
-    /// Sends IKE messages from the ESP port, which belongs to the packet path.
+    /// Returns a sender for IKE messages from the ESP port, whose socket the data path owns.
     pub fn ike_sender(&self) -> IkeSender {
         // There is at least one queue.
         IkeSender(Arc::clone(&self.files.sockets[0]))
     }
 
-    /// Whether ESP in this form can be sent and received: raw ESP needs the capability CAP_NET_RAW.
+    /// Returns whether ESP can be sent and received with `encapsulation`. Raw ESP requires
+    /// `CAP_NET_RAW`.
     pub fn carries(&self, encapsulation: Encapsulation) -> bool {
         self.files
             .sockets
@@ -367,7 +376,7 @@ impl Handle {
         &self.tun_name
     }
 
-    /// The device's interface index.
+    /// Returns the interface index of the TUN device.
     pub fn tun_index(&self) -> u32 {
         self.tun_index
     }
@@ -376,7 +385,7 @@ impl Handle {
         self.tun_mtu.load(Ordering::Relaxed)
     }
 
-    /// Stops all threads and removes the device; returns when they are gone.
+    /// Stops all threads and removes the TUN device, blocking until both are done.
     pub fn shutdown(self) {
         drop(self);
     }

@@ -1,4 +1,4 @@
-//! Settings of the TUN device that are changed by netlink.
+//! Configures the TUN device over netlink.
 
 use std::io;
 
@@ -11,18 +11,18 @@ use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, L
 
 use crate::netlink;
 
-/// Keeps the kernel from giving a device that is still down an IPv6 address of its own when it comes up. From such an
-/// address it would send reports and solicitations that no rule is about. The routing socket takes what the file below
-/// `/proc/sys` takes, which pods cannot write.
-/// Errors: The kernel's answer; `EAFNOSUPPORT` without IPv6.
+/// Disables IPv6 link-local address generation on a device that is still down. With such an
+/// address, the kernel would send MLD reports and solicitations that match no policy rule. Uses
+/// netlink because pods cannot write the equivalent sysctl in `/proc/sys`. Errors: Returns the OS
+/// error, which is `EAFNOSUPPORT` if IPv6 is unavailable.
 pub(super) fn disable_link_local(device: u32) -> io::Result<()> {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     let settings = vec![AfSpecUnspec::Inet6(vec![mode])];
     set(device, LinkAttribute::AfSpecUnspec(settings))
 }
 
-/// Sets how many packets the device queues before the kernel drops more. Unlike `SIOCSIFTXQLEN`, netlink allows this in a
-/// user namespace.
+/// Sets how many packets the device queues before the kernel drops more. Unlike `SIOCSIFTXQLEN`,
+/// netlink allows this in a user namespace.
 pub(super) fn set_queue_length(device: u32, packets: u32) -> io::Result<()> {
     set(device, LinkAttribute::TxQueueLen(packets))
 }

@@ -1,8 +1,8 @@
-//! The packet path: TUN device, ESP sockets and packet threads, two for each queue.
+//! The data path: the TUN device, the ESP sockets and two packet threads per queue.
 //!
-//! [`start`] opens everything and returns a [`Handle`]; nothing passes until a
-//! [`DataPlane`] is installed. Packets get here only by the kernel's routes; whatever gets here
-//! leaves encrypted or not at all.
+//! [`start`] opens the device and sockets and returns a [`Handle`]. No traffic passes until a
+//! [`DataPlane`] is installed. Kernel routes select the packets that enter the data path, and each
+//! of those packets is either encrypted or dropped.
 
 mod aead;
 mod busy_poll;
@@ -38,9 +38,9 @@ pub(crate) use sys::{join_source, send_ike};
 pub use gm_core::DataPlane;
 pub use gm_core::sad::Totals;
 
-/// Opens the device and the sockets in the calling thread's network namespace and starts the
-/// packet threads there.
-/// Fails when the device or a socket cannot be had; nothing is left behind then.
+/// Opens the TUN device and the sockets in the calling thread's network namespace and starts the
+/// packet threads there. If the device or a socket cannot be opened, fails without leaving anything
+/// behind.
 pub fn start(config: Config) -> Result<Handle, StartError> {
     let files = Files::open(&config)?;
     let handle = Handle::start(config, files)?;
@@ -49,8 +49,8 @@ pub fn start(config: Config) -> Result<Handle, StartError> {
     Ok(handle)
 }
 
-/// Stands by with the device and the sockets of a packet path that still runs: it changes nothing of them, and reads no packet before
-/// [`Handle::begin`].
+/// Starts a data path in standby on the TUN device and sockets of a running data path. The new data
+/// path does not reconfigure them and reads no packets until [`Handle::activate`].
 pub fn stand_by(config: Config, files: Files) -> Result<Handle, StartError> {
     Handle::start(config, files)
 }

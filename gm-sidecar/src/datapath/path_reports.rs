@@ -1,8 +1,9 @@
-//! The thread that reads what routers say of packets that were too large.
+//! Captures ICMP "fragmentation needed" and "packet too big" errors on a gateway.
 //!
-//! They tell the sender of a packet. When that is a host behind this gateway, the kernel passes the report on and learns
-//! nothing from it; so it is read from the devices. Without the capability to do that, and from routers that say nothing, a path
-//! is known by what TCP sends again.
+//! Routers send these errors to the packet's source. If the source is a host behind this gateway,
+//! the kernel forwards the error without learning the path MTU, so a thread reads the errors from
+//! packet sockets. Without `CAP_NET_RAW`, or if routers send no errors, the path MTU is inferred
+//! from TCP retransmissions.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -15,18 +16,18 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use super::filter::{EQUAL, LOAD_16_BITS_BEHIND, LOAD_OCTET, SKIP_IPV4_HEADER, program};
 use super::shared::{Shared, Side};
 
-/// Octets of the largest report (RFC 4443 §2.4).
+/// Maximum length of an ICMP error, in bytes (RFC 4443 §2.4).
 const REPORT: usize = 1280;
 
-/// What the thread works with.
+/// State of the thread that captures ICMP path MTU errors.
 pub(super) struct PathReports {
     shared: Arc<Shared>,
     sockets: Vec<Socket>,
 }
 
 impl PathReports {
-    /// Opens a socket for each IP version.
-    /// Errors: The kernel's answer: it takes CAP_NET_RAW.
+    /// Opens a packet socket for each IP version. Errors: Returns the OS error, for example if
+    /// `CAP_NET_RAW` is missing.
     pub(super) fn open(shared: Arc<Shared>) -> io::Result<Self> {
         let sockets = [
             (libc::ETH_P_IP, filter_v4()),
@@ -40,7 +41,8 @@ impl PathReports {
                 Type::DGRAM,
                 Some(Protocol::from(i32::from(kind))),
             )?;
-            // What comes before the filter is there is read and is no report.
+            // Unrelated packets queued before the filter is attached are harmless: the parser
+            // ignores them.
             socket.attach_filter(&filter)?;
             socket.set_nonblocking(true)?;
             Ok(socket)
@@ -49,9 +51,10 @@ impl PathReports {
         Ok(Self { shared, sockets })
     }
 
-    /// Runs until the owner stops the packet path.
+    /// Captures ICMP errors until the data path is stopped.
     pub(super) fn run(&self) {
-        // Nobody reads it, so that it wakes every thread that waits for it.
+        // Poll the first receive thread's eventfd to be woken on shutdown. This thread never reads
+        // the eventfd, so it does not consume the wakeup.
         let wake = self.shared.wake(0, Side::In).as_fd();
         let mut sources: Vec<PollFd<'_>> = self
             .sockets
@@ -62,7 +65,7 @@ impl PathReports {
             .collect();
         let mut report = [0; REPORT];
         while !self.shared.stopping() {
-            // An interrupted wait is a wait that ended.
+            // Treat an interrupted poll as a spurious wakeup.
             let _ = poll(&mut sources, PollTimeout::NONE);
             for mut socket in &self.sockets {
                 while let Ok(length) = socket.read(&mut report) {
@@ -82,7 +85,8 @@ impl PathReports {
     }
 }
 
-/// Takes ICMP "fragmentation needed"; all offsets are from the IP header.
+/// Returns a filter that accepts ICMP "fragmentation needed". Offsets are relative to the IP
+/// header.
 fn filter_v4() -> Vec<SockFilter> {
     program(&[
         (LOAD_OCTET, 9, 0),
@@ -93,7 +97,7 @@ fn filter_v4() -> Vec<SockFilter> {
     ])
 }
 
-/// Takes ICMPv6 "packet too big".
+/// Returns a filter that accepts ICMPv6 "packet too big".
 fn filter_v6() -> Vec<SockFilter> {
     program(&[
         (LOAD_OCTET, 6, 0),

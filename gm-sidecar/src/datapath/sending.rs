@@ -1,4 +1,4 @@
-//! The sending thread of a queue: TUN to wire.
+//! The send thread of a queue, which encrypts packets from the TUN device and sends them as ESP.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -14,14 +14,17 @@ use super::shared::{Shared, Side};
 use super::sockets::Sockets;
 use super::wire::Wire;
 
-/// Reads before the burst leaves in any case, so that a steady stream of small packets is not held back.
+/// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
+/// delayed.
 const BATCH: u32 = 64;
-/// Long packets that are read before one of them leaves: more than come meanwhile, so that the device is soon empty.
+/// Number of large packets to read before sending one. Reading ahead outpaces new arrivals, so the
+/// TUN queue drains quickly.
 const AHEAD: u32 = 4;
-/// Pause after a read that failed. Of a device that has gone the kernel says at once, again and again, that there is news.
+/// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
+/// busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What the thread works with.
+/// State of a send thread.
 pub(super) struct Sender {
     pub(super) shared: Arc<Shared>,
     pub(super) queue: usize,
@@ -32,7 +35,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// Runs until the owner stops the packet path.
+    /// Sends packets until the data path is stopped.
     pub(super) fn run(&self) {
         let mut wire = Wire::new(
             &self.shared,
@@ -54,7 +57,7 @@ impl Sender {
         ];
         self.shared.wait_for_beginning();
         while !self.shared.stopping() {
-            // An interrupted wait is a wait that ended.
+            // Treat an interrupted poll as a spurious wakeup.
             if busy_poll.wait(&mut sources, backlog.is_large()) == Ok(false) {
                 backlog.shrink();
                 continue;
@@ -71,8 +74,9 @@ impl Sender {
         }
     }
 
-    /// Reads until the TUN is empty, `most` times at most, and sends what was read but for long packets whose turn comes later; how
-    /// many reads gave something, and octets sent.
+    /// Reads from the TUN device until it is empty, at most `max_reads` times, and sends the
+    /// packets. Large packets may remain in `backlog`. Returns the number of successful reads and
+    /// the bytes sent.
     fn batch(
         &self,
         most: u32,
@@ -105,14 +109,15 @@ impl Sender {
                         }
                     }
                     Err(Errno::EINTR) => {}
-                    // Nothing waits.
+                    // The TUN queue is empty.
                     Err(Errno::EAGAIN) => break,
                     // The device is down or going away; wait for a change.
                     Err(_) => failed = true,
                 }
             }
             if passed && !backlog.is_empty() {
-                // They do not wait for a stream's burst either.
+                // Flush now, so that packets that skipped the backlog do not wait for a bulk flow's
+                // burst.
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };

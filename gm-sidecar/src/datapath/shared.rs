@@ -1,4 +1,4 @@
-//! What the packet threads and their owner share.
+//! State shared between the packet threads and the data path handle.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,22 +12,23 @@ use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, Traffic
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
 
-/// Reports of routers that wait for a thread at most.
+/// Maximum number of path MTU reports queued for a send thread.
 const MOST_REPORTS: usize = 64;
 
-/// Where copies of multicast packets go in networks that carry no multicast: receivers by the number of their group. A
-/// group that is not named sends multicast as multicast.
+/// Receivers of unicast copies of multicast packets, by group ID, for networks without multicast.
+/// Groups that are not listed use native multicast.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MulticastCopies(pub BTreeMap<u32, Vec<IpAddr>>);
 
 impl MulticastCopies {
-    /// Receivers of a group's copies; `None` where multicast goes as multicast.
+    /// Returns the group's receivers of unicast copies, or `None` if the group uses native
+    /// multicast.
     pub(super) fn receivers(&self, group_id: u32) -> Option<&[IpAddr]> {
         self.0.get(&group_id).map(Vec::as_slice)
     }
 }
 
-/// Shared state of one packet path.
+/// Shared state of one data path.
 pub(super) struct Shared {
     pub(super) installed: ArcSwap<Installed>,
     pub(super) copies: ArcSwap<MulticastCopies>,
@@ -38,9 +39,10 @@ pub(super) struct Shared {
     stop: AtomicBool,
 }
 
-/// What belongs to one queue.
+/// Per-queue state.
 struct Queue {
-    /// Written by its own threads, once per batch of packets: what they gave to the kernel and to the TUN.
+    /// Traffic sent to the network and delivered to the TUN device. The queue's threads update the
+    /// counters once per batch.
     totals: TrafficCounters,
     paths: Mailbox,
     offenders: Mutex<Offenders>,
@@ -62,15 +64,15 @@ impl Queue {
     }
 }
 
-/// Reports of routers that wait for the sending thread of a queue.
+/// Path MTU reports pending for a queue's send thread.
 #[derive(Debug, Default)]
 struct Mailbox {
-    /// Whether there is one; all that a thread looks at while there is none.
+    /// Whether `reports` is non-empty. Lets the send thread skip the lock.
     full: AtomicBool,
     reports: Mutex<Vec<PathReport>>,
 }
 
-/// Which packet thread of a queue.
+/// Selector for a queue's send (`Out`) or receive (`In`) thread.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Side {
     Out = 0,
@@ -92,12 +94,13 @@ impl Shared {
         })
     }
 
-    /// What a thread waits on besides its packets. Queues are counted from 0.
+    /// Returns the eventfd that wakes a packet thread. `queue` is a zero-based index.
     pub(super) fn wake(&self, queue: usize, side: Side) -> &EventFd {
         &self.queues[queue].wake[side as usize]
     }
 
-    /// Handles a wakeup of the calling packet thread: keys may have ended, so it erases their copies on its stack.
+    /// Handles a wakeup of the calling packet thread. Erases the thread's stack, which may hold
+    /// copies of expired keys.
     #[cold]
     pub(super) fn handle_wake(&self, queue: usize, side: Side) {
         // The read fails only if the counter is already zero.
@@ -105,16 +108,17 @@ impl Shared {
         runtime::memory::erase_stack();
     }
 
-    /// The counters of a queue.
+    /// Returns the traffic counters of `queue`.
     pub(super) fn totals(&self, queue: usize) -> &TrafficCounters {
         &self.queues[queue].totals
     }
 
-    /// Tells every sending thread what a router reported. They hear of it with their next packets.
+    /// Queues a path MTU report for every send thread. Each thread applies it with its next batch.
     pub(super) fn report_path(&self, report: PathReport) {
         for Queue { paths, .. } in &self.queues {
             let mut reports = lock(&paths.reports);
-            // A router says it again for each packet that is too large.
+            // Dropping a report is safe, because the router sends another for each oversized
+            // packet.
             if reports.len() < MOST_REPORTS {
                 reports.push(report);
                 paths.full.store(true, Ordering::Release);
@@ -122,7 +126,7 @@ impl Shared {
         }
     }
 
-    /// What routers reported since the last call, for the sending thread of a queue.
+    /// Takes the path MTU reports pending for the send thread of `queue`.
     #[inline]
     pub(super) fn path_reports(&self, queue: usize) -> Vec<PathReport> {
         let paths = &self.queues[queue].paths;
@@ -134,7 +138,7 @@ impl Shared {
         std::mem::take(&mut *reports)
     }
 
-    /// What each queue carried.
+    /// Returns the traffic totals of each queue.
     pub(super) fn all_totals(&self) -> Vec<Totals> {
         self.queues
             .iter()
@@ -142,15 +146,15 @@ impl Shared {
             .collect()
     }
 
-    /// Remembers whose packet the receiving thread of a queue dropped. It is the only one that does so, and never waits: while
-    /// the owner reads, a packet is counted and no more.
+    /// Records the sender of a dropped packet. Called only by the receive thread of `queue`. Never
+    /// blocks: while a reader holds the lock, the drop is counted but its sender is not recorded.
     pub(super) fn remember(&self, queue: usize, offender: Offender) {
         if let Ok(mut offenders) = self.queues[queue].offenders.try_lock() {
             offenders.add(offender);
         }
     }
 
-    /// What each queue remembers, one after the other.
+    /// Returns the recorded senders of dropped packets, concatenated over all queues.
     pub(super) fn all_offenders(&self) -> Vec<Offender> {
         let mut all = Vec::new();
         for queue in &self.queues {
@@ -163,7 +167,7 @@ impl Shared {
         self.begun.get_or_init(|| ());
     }
 
-    /// Returns when packets may be read, or the packet path stops.
+    /// Blocks until the data path is activated or stopped.
     pub(super) fn wait_for_beginning(&self) {
         self.begun.wait();
     }
@@ -177,7 +181,8 @@ impl Shared {
     /// Wakes every packet thread.
     pub(super) fn wake_all(&self) {
         for wake in self.queues.iter().flat_map(|queue| &queue.wake) {
-            // Only a full counter refuses, and then the thread is awake anyway.
+            // The write fails only if the eventfd counter is full, in which case a wakeup is
+            // already pending.
             let _ = wake.write(1);
         }
     }

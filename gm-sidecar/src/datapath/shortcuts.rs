@@ -1,9 +1,12 @@
-//! Raw ESP past the IP stack.
+//! Send fast path that lets raw ESP bypass the IP stack.
 //!
-//! A raw socket takes every packet by itself through routes, firewall rules and neighbours, which costs more than to encrypt
-//! it. So the way on which the kernel sent one packet is taken for those that follow: the interface, and the hardware address
-//! in the frame that it made. After a second, and whenever the kernel tells of a change, the stack is asked again. What has no
-//! such way always goes through the stack: IPv6, multicast, what may be cut, what others translate, links other than Ethernet.
+//! A raw socket passes each packet through routing, firewall rules and neighbour lookup, which
+//! costs more than encryption. This module captures a frame that the kernel sent, caches its
+//! interface and destination MAC address, and sends later packets there through a packet socket. An
+//! entry expires after a second, or when netlink reports a change.
+//!
+//! IPv6, multicast, packets without DF, packets rewritten by NAT and non-Ethernet links always use
+//! the stack.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,36 +26,39 @@ use super::filter::{EQUAL, LOAD_16_BITS, LOAD_OCTET, program};
 use super::sockets::set_send_buffer;
 use super::sys;
 
-/// How long a way is taken before the kernel chooses again. Neighbours, path MTU and firewall rules of others are seen by then.
+/// Lifetime of a cached next hop. Changes to neighbours, the path MTU and third-party firewall
+/// rules take effect within this time.
 const FRESH: Duration = Duration::from_secs(1);
-/// How soon the kernel is watched again after it sent nothing, as while it looks for a neighbour.
+/// Lifetime of a negative cache entry, created when no frame was captured (for example during ARP
+/// resolution).
 const AGAIN: Duration = Duration::from_millis(50);
-/// Ways that are known at most.
+/// Maximum number of cached next hops.
 const MOST: usize = 4096;
-/// Octets of an Ethernet header, which begins with the hardware address of the next hop.
+/// Length of an Ethernet header, which starts with the next hop's MAC address.
 const ETHERNET_HEADER: usize = 14;
-/// Links, neighbours, and IPv4's addresses, routes and rules: `RTNLGRP_…` of the kernel's `linux/rtnetlink.h`.
+/// Netlink multicast groups for links, neighbours, and IPv4 addresses, routes and rules
+/// (`RTNLGRP_*` in `linux/rtnetlink.h`).
 const GROUPS: [u32; 5] = [1, 3, 5, 7, 8];
 
-/// The ways of one sending thread.
+/// Next-hop cache of one send thread.
 #[derive(Default)]
 pub(super) struct Shortcuts {
-    /// Opened for the first packet that may use them; none where the kernel refuses them.
+    /// Fast path sockets, opened for the first eligible packet. `Some(None)` if opening failed.
     sockets: Option<Option<Sockets>>,
     ways: HashMap<(Ipv4Addr, Ipv4Addr), Way>,
 }
 
 struct Sockets {
     sending: Socket,
-    /// Shows frames that leave, while it is told to.
+    /// Packet socket that captures outgoing frames while capture is enabled.
     watching: Socket,
     changes: netlink_sys::Socket,
 }
 
-/// What is known of a source and a destination.
+/// Cached next hop for a source and destination address pair.
 struct Way {
     since: Instant,
-    /// None when the kernel sent nothing that could be repeated.
+    /// Link-layer destination, or `None` if no usable frame was captured.
     to: Option<libc::sockaddr_ll>,
 }
 
@@ -63,7 +69,7 @@ impl Way {
     }
 }
 
-/// Source and destination of packets that may go past the stack.
+/// Returns the source and destination of `route` if it is eligible for the fast path.
 fn ends(route: &Route) -> Option<(Ipv4Addr, Ipv4Addr)> {
     match (route.source, route.destination) {
         (IpAddr::V4(source), IpAddr::V4(destination))
@@ -78,7 +84,8 @@ fn ends(route: &Route) -> Option<(Ipv4Addr, Ipv4Addr)> {
 }
 
 impl Shortcuts {
-    /// Sends a burst, by a known way as far as there is one and by the stack with `through_stack`, which is given the rest.
+    /// Sends a burst directly to the cached next hop, if there is one. Passes any unsent remainder
+    /// to `through_stack`.
     pub(super) fn send(
         &mut self,
         route: &Route,
@@ -122,7 +129,7 @@ impl Shortcuts {
 
 impl Sockets {
     fn open() -> io::Result<Self> {
-        // Without a protocol it receives nothing.
+        // A packet socket with protocol 0 receives nothing, so this socket is send-only.
         let sending = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
         set_send_buffer(&sending)?;
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
@@ -143,18 +150,18 @@ impl Sockets {
         Ok(sockets)
     }
 
-    /// Whether the kernel has told of a change since the last call.
+    /// Drains the netlink socket and returns whether it reported any change since the last call.
     fn tell_of_changes(&self) -> bool {
         let socket = self.changes.as_raw_fd();
         let mut any = false;
-        // More than the socket could hold is a change, too.
+        // `ENOBUFS` means that notifications were lost, so treat it as a change.
         while let Ok(_) | Err(Errno::ENOBUFS) = recv(socket, &mut [0; 1], MsgFlags::MSG_DONTWAIT) {
             any = true;
         }
         any
     }
 
-    /// Has the kernel show what leaves, or not: to show it costs a copy.
+    /// Enables or disables the capture of outgoing frames. Capturing costs a copy per frame.
     fn watch(&self, on: bool) -> io::Result<()> {
         sys::set_option(
             self.watching.as_raw_fd(),
@@ -164,25 +171,27 @@ impl Sockets {
         )
     }
 
-    /// Where the kernel sent packets of this route, as the frames say that it showed.
+    /// Drains the captured frames and returns the next hop that the kernel used for `route`.
     fn seen(&self, route: &Route) -> Option<libc::sockaddr_ll> {
         let mut seen = None;
         while let Some((frame, link)) = next_frame(self.watching.as_raw_fd()) {
-            // Of a device on top of another one the upper one comes first.
+            // Keep the first match. With stacked devices, the upper device's frame is captured
+            // first.
             seen = seen.or_else(|| next_hop(route, &frame, &link));
         }
         seen
     }
 }
 
-/// The beginning of the next frame that was shown.
+/// Reads the Ethernet and IPv4 headers of the next captured frame.
 fn next_frame(socket: RawFd) -> Option<([u8; ETHERNET_HEADER + IPV4_HEADER], LinkAddr)> {
     let mut frame = [0; _];
     let (_, link) = recvfrom::<LinkAddr>(socket, &mut frame).ok()?;
     Some((frame, link?))
 }
 
-/// The place to which others like this frame can be sent, if it is one of the route's and left as we would send it.
+/// Returns the link-layer destination of an Ethernet `frame` if its IP header matches the header
+/// that the fast path would build for `route`.
 fn next_hop(
     route: &Route,
     frame: &[u8; ETHERNET_HEADER + IPV4_HEADER],
@@ -191,7 +200,7 @@ fn next_hop(
     let (ethernet, packet) = frame.split_at(ETHERNET_HEADER);
     let length = usize::from(u16::from_be_bytes([packet[2], packet[3]]));
     let ours = route.ipv4_header(length.checked_sub(IPV4_HEADER)?);
-    // All but identification and checksum.
+    // Compare all header fields except the identification and the checksum.
     let same = [0..4, 6..10, 12..20]
         .into_iter()
         .all(|place| ours.get(place.clone()) == packet.get(place));
@@ -202,7 +211,7 @@ fn next_hop(
     Some(sys::ethernet(u32::try_from(link.ifindex()).ok()?, address))
 }
 
-/// Takes ESP over IPv4 that leaves.
+/// Returns a filter that accepts outgoing ESP over IPv4.
 fn outgoing_esp() -> Vec<SockFilter> {
     let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     let at_protocol = (ETHERNET_HEADER + 9) as u32;
@@ -241,8 +250,8 @@ mod tests {
         in_fragments: false,
     };
 
-    /// Sends three packets; whether the stack was asked, and the frames that arrive at the other end without what differs
-    /// from packet to packet: identification and checksum.
+    /// Sends three packets. Returns whether they used the IP stack, and the frames received by the
+    /// veth peer with their IP identification and checksum zeroed.
     fn exchange(
         shortcuts: &mut Shortcuts,
         esp: &EspSockets,
@@ -307,7 +316,7 @@ mod tests {
             assert_eq!(moved[0][..6], [2, 0, 0, 0, 0, 3]);
             assert_eq!(exchange(), (false, moved));
 
-            // What others change on its way out is left to them.
+            // Packets that third-party rules modify must keep using the IP stack.
             let rules = "table ip t { chain c { type filter hook postrouting priority 0; ip ttl set 9; }; }";
             nft(&["-f", "-"], rules).expect("nft");
             ip("route add 198.51.100.0/24 dev eth0");
@@ -319,7 +328,7 @@ mod tests {
         });
     }
 
-    /// Frames that come out of the other end of the link.
+    /// Opens a socket that captures ESP frames arriving at the veth peer.
     fn arriving() -> Socket {
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(all)));
@@ -333,7 +342,7 @@ mod tests {
         ]);
         socket.attach_filter(&filter).expect("a filter");
         socket.set_nonblocking(true).expect("an option");
-        // What the new link sent before there was a filter.
+        // Discard frames that were queued before the filter was attached.
         while (&socket).read(&mut [0]).is_ok() {}
         socket
     }

@@ -16,16 +16,19 @@ use super::steering::Source;
 use super::{steering, sys};
 use crate::guard::diversion_mark;
 
-/// Octets of the kernel's buffers: a receiver that sleeps must not lose what arrives meanwhile.
+/// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
+/// sleeps.
 const RECEIVE_BUFFER: usize = 8 << 20;
 const SEND_BUFFER: usize = 4 << 20;
 
 /// All sockets of a queue.
 pub(super) struct Sockets {
-    /// UDP by version; the first of each receives and is bound to the ESP port, the others only send.
+    /// UDP sockets per IP version. The first socket is bound to the ESP port and receives. The
+    /// remaining sockets only send.
     udp: [Vec<Socket>; 2],
     raw: [Option<Socket>; 2],
-    /// Raw ESP over IPv4 that the IP stack does not see; nothing until [`Self::take_diverted`].
+    /// Packet socket for raw ESP over IPv4 that bypasses the IP stack. Receives nothing until
+    /// [`Self::enable_fast_path`].
     diverted: Option<Socket>,
     mark: u32,
 }
@@ -37,7 +40,8 @@ fn index(family: Family) -> usize {
     }
 }
 
-/// What a socket is for. Processes of different versions tell each other these numbers.
+/// Kind of socket. The discriminants are exchanged between versions during a handover and must not
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     UdpV4 = 2,
@@ -67,7 +71,7 @@ impl Sockets {
         }
     }
 
-    /// Those for a purpose, in the order in which [`Self::adopt`] wants them.
+    /// Returns the sockets of one kind, in the order that [`Self::adopt`] expects.
     pub(super) fn of(&self, purpose: Purpose) -> &[Socket] {
         match purpose {
             Purpose::UdpV4 => &self.udp[index(Family::V4)],
@@ -78,7 +82,7 @@ impl Sockets {
         }
     }
 
-    /// Takes a socket that another process opened.
+    /// Adds a socket inherited from another process.
     pub(super) fn adopt(&mut self, purpose: Purpose, socket: Socket) {
         match purpose {
             Purpose::UdpV4 => self.udp[index(Family::V4)].push(socket),
@@ -89,7 +93,7 @@ impl Sockets {
         }
     }
 
-    /// Opens what the configuration asks for, for one of its queues. A machine without IPv6 has no IPv6 sockets.
+    /// Opens the configured sockets for one queue. Skips the IPv6 sockets if the host has no IPv6.
     pub(super) fn open(config: &Config) -> Result<Self, StartError> {
         let mut sockets = Self::none(config.mark);
         for family in [Family::V4, Family::V6] {
@@ -114,7 +118,8 @@ impl Sockets {
                 match raw(config, family) {
                     Ok(socket) => sockets.raw[index(family)] = Some(socket),
                     Err(error) if optional && is_absent(&error) => {}
-                    // Without CAP_NET_RAW there is no raw ESP; ESP in UDP needs no such privilege.
+                    // Continue without raw ESP if `CAP_NET_RAW` is missing. UDP-encapsulated ESP
+                    // does not need the capability.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                     Err(source) => {
                         return Err(StartError::Socket {
@@ -134,13 +139,14 @@ impl Sockets {
         Ok(sockets)
     }
 
-    /// How many source ports flows are spread over.
+    /// Returns the number of UDP source ports that flows are spread over.
     pub(super) fn spreads(&self) -> u32 {
         let most = self.udp.iter().map(Vec::len).max().unwrap_or(0);
         u32::try_from(most).unwrap_or(u32::MAX)
     }
 
-    /// The socket for a burst. Where one version has fewer source ports, its first serves the rest.
+    /// Returns the socket to send a burst on. Falls back to the family's first UDP socket if
+    /// `port_index` is out of range.
     pub(super) fn sender(
         &self,
         family: Family,
@@ -159,7 +165,7 @@ impl Sockets {
         }
     }
 
-    /// Whether packets of this form can be sent and received at all.
+    /// Returns whether a socket is open for `encapsulation`.
     pub(super) fn carries(&self, encapsulation: Encapsulation) -> bool {
         match encapsulation {
             Encapsulation::Udp => self.udp.iter().any(|sockets| !sockets.is_empty()),
@@ -167,8 +173,8 @@ impl Sockets {
         }
     }
 
-    /// Sends an IKE message, with its non-ESP marker, from the ESP port (RFC 3948 §2.2). The port is ours already; a
-    /// second socket on it would take ESP packets away.
+    /// Sends an IKE message, with its non-ESP marker, from the ESP port (RFC 3948 §2.2). Uses the
+    /// ESP socket because a second socket on that port would steal ESP packets.
     pub(super) fn send_ike(
         &self,
         local: IpAddr,
@@ -181,21 +187,22 @@ impl Sockets {
         sys::send_ike(socket.as_raw_fd(), local, remote, message)
     }
 
-    /// Gives the sockets the packets of their queue, now that those of every queue are bound.
+    /// Attaches filters so that the sockets receive only the packets of `queue`. The sockets of all
+    /// queues must already be bound.
     pub(super) fn steer(&self, queue: usize, queues: Queues, sender_id_bits: u8) -> io::Result<()> {
         let share = (queue, queues, sender_id_bits);
         self.receivers()
             .try_for_each(|source| steering::steer(&source, diversion_mark(self.mark), share))
     }
 
-    /// Receives from now on what has the mark of diverted packets.
+    /// Starts receiving packets that carry the fast path mark.
     pub(super) fn take_diverted(&self) -> io::Result<()> {
         let socket = self.diverted.as_ref();
         let socket = socket.ok_or_else(|| io::Error::from(io::ErrorKind::PermissionDenied))?;
         sys::receive_ipv4_frames(socket.as_raw_fd())
     }
 
-    /// Every socket that receives.
+    /// Returns all receiving sockets.
     pub(super) fn receivers(&self) -> impl Iterator<Item = Source<'_>> {
         let source = |socket, family, encapsulation, is_diverted| Source {
             socket,
@@ -217,7 +224,7 @@ impl Sockets {
         all.chain(diverted)
     }
 
-    /// What the path to a destination carries, as the kernel learned from ICMP.
+    /// Returns the path MTU to `destination` that the kernel learned from ICMP.
     pub(super) fn path_mtu(&self, destination: IpAddr) -> io::Result<u16> {
         let socket = Socket::new(domain(Family::of(destination)), Type::DGRAM, None)?;
         mark(&socket, self.mark)?;
@@ -250,11 +257,12 @@ fn udp(config: &Config, family: Family, port: u16) -> io::Result<Socket> {
         Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
     if family == Family::V6 {
-        // Raw sockets are of one version anyway, and refuse the option.
+        // Set `IPV6_V6ONLY` only on UDP sockets. Raw sockets are single-family and reject the
+        // option.
         socket.set_only_v6(true)?;
     }
     if port != 0 {
-        // Older kernels do not join datagrams on receipt; each then comes alone.
+        // Ignore failure: older kernels lack UDP GRO and deliver datagrams individually.
         let _ = sys::set_option(socket.as_raw_fd(), libc::SOL_UDP, libc::UDP_GRO, 1);
     }
     if port != 0 && config.queues != Queues::ONE {
@@ -274,16 +282,17 @@ fn raw(config: &Config, family: Family) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// A socket for packets that firewall rules mark as they arrive.
+/// Opens the packet socket for ESP packets that the fast path's ingress rule has marked.
 fn diverted(config: &Config) -> io::Result<Socket> {
-    // Without a protocol it receives nothing.
+    // A packet socket with protocol 0 receives nothing until it is bound to a protocol.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.attach_filter(&steering::marked(diversion_mark(config.mark)))?;
     set_receive_buffer(&socket)?;
     Ok(socket)
 }
 
-/// Beyond the system's limit only with CAP_NET_ADMIN, which a member has; otherwise as much as allowed.
+/// Sets the receive buffer size. Exceeding the system limit requires `CAP_NET_ADMIN`, which members
+/// have. Without it, the size is capped at the limit.
 fn set_receive_buffer(socket: &Socket) -> io::Result<()> {
     setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
         .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER))
@@ -330,7 +339,8 @@ fn prepare(socket: &Socket, config: &Config, family: Family) -> io::Result<()> {
     for (option, value) in options {
         sys::set_option(socket.as_raw_fd(), level, option, value)?;
     }
-    // A gateway sends with its hosts' addresses; a host member does not need it, so a refusal is no failure.
+    // Ignore failure: only a gateway needs `IP_TRANSPARENT`, to send from the addresses of the
+    // hosts behind it.
     let _ = sys::set_option(socket.as_raw_fd(), level, transparent, 1);
     Ok(())
 }

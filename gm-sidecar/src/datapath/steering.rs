@@ -1,9 +1,10 @@
-//! Which queue receives a packet: filters that the kernel runs on the sockets of several queues.
+//! BPF socket filters that steer inbound packets to queues.
 //!
-//! Packets of one sender have to come to one thread, so that they keep their order and their replay window stays with it
-//! ([`Queues::of`]). The filters read the Sender-ID at the top of the IV (RFC 9838 §2.5). For UDP the kernel first chooses
-//! one socket among those of the port (`SO_ATTACH_REUSEPORT_CBPF`); of what reaches every socket, multicast and IP protocol
-//! 50, each takes its own share (`SO_ATTACH_FILTER`).
+//! All packets of a sender must reach the same thread, to preserve their order and keep their
+//! replay window on that thread ([`Queues::of`]). The filters read the Sender-ID from the high bits
+//! of the IV (RFC 9838 §2.5). For UDP, `SO_ATTACH_REUSEPORT_CBPF` selects one of the port's
+//! sockets. Multicast and raw ESP reach every socket, so each socket also filters for its own queue
+//! with `SO_ATTACH_FILTER`.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -19,24 +20,24 @@ use super::filter::{
     EQUAL, Instruction, LOAD_32_BITS, LOAD_32_BITS_BEHIND, SKIP_IPV4_HEADER, program,
 };
 
-/// A socket that receives.
+/// A receiving socket and the kind of packets that it delivers.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub(super) socket: &'a Socket,
     pub(super) family: Family,
     pub(super) encapsulation: Encapsulation,
-    /// Whether packets come here past the IP stack.
+    /// Whether this is the fast path socket, whose packets bypass the IP stack.
     pub(super) is_diverted: bool,
 }
 
-/// Octets from the begin of ESP to its IV: SPI and sequence number (RFC 4303 §2).
+/// Offset of the IV in an ESP packet, after the SPI and the sequence number (RFC 4303 §2).
 const IV: u32 = 8;
-/// Octets of a UDP header.
 const UDP_HEADER: u32 = 8;
-/// Where a filter finds the mark of a packet.
+/// BPF ancillary data offset of the packet mark.
 const MARK: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_MARK).cast_unsigned();
 
-/// Gives a socket the packets of its queue. All sockets of a port have to be bound, in the order of their queues.
+/// Attaches filters so that a socket receives only the packets of its queue. All sockets of the
+/// port must already be bound, in queue order.
 pub(super) fn steer(
     source: &Source<'_>,
     diversion_mark: u32,
@@ -49,8 +50,8 @@ pub(super) fn steer(
         is_diverted,
     } = *source;
     let choice = choice(queues, sender_id_bits);
-    // A packet that is too short for the load is left to the first queue, or by the filter of every socket: nothing that short
-    // is ESP or IKE.
+    // If a packet is too short for the load, the reuseport program selects the first queue and the
+    // socket filters drop the packet. No ESP or IKE packet is that short.
     let mut share = match (encapsulation, family) {
         (Encapsulation::Udp, _) => vec![(LOAD_32_BITS, UDP_HEADER + IV, 0)],
         // IPv4 sockets see the IP header.
@@ -62,7 +63,8 @@ pub(super) fn steer(
     share.extend(choice);
     share.push((EQUAL, u32::try_from(queue).map_err(io::Error::other)?, 1));
     if is_diverted {
-        // Others go to the last instruction, which leaves a packet. No program here is long.
+        // Unmarked packets jump to the final drop instruction. The program is short, so the offset
+        // fits in a `u8`.
         let is_marked = (EQUAL, diversion_mark, (share.len() + 1) as u8);
         share.splice(..0, [(LOAD_32_BITS, MARK, 0), is_marked]);
     }
@@ -85,12 +87,13 @@ pub(super) fn steer(
     Ok(())
 }
 
-/// Takes what has a mark.
+/// Returns a filter that accepts only packets with `mark`.
 pub(super) fn marked(mark: u32) -> Vec<SockFilter> {
     program(&[(LOAD_32_BITS, MARK, 0), (EQUAL, mark, 1)])
 }
 
-/// From the first four octets of the IV to the number of the queue, as [`Queues::of`] has it.
+/// Returns the instructions that map the first four bytes of the IV to a queue index. Must match
+/// [`Queues::of`].
 fn choice(queues: Queues, sender_id_bits: u8) -> [Instruction; 2] {
     let unused = 32_u32.saturating_sub(sender_id_bits.into());
     let mask = u32::from(queues.count()) - 1;

@@ -1,4 +1,5 @@
-//! What the sending thread does with finished bursts, and with answers for the TUN.
+//! Output of the send thread: transmits encrypted bursts and writes ICMP errors back to the TUN
+//! device.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
@@ -15,8 +16,8 @@ use super::shortcuts::Shortcuts;
 use super::sockets::Sockets;
 use super::sys::{self, Marks};
 
-/// Hop limit of copies of multicast. That of the inner packet says how far multicast routers carry it, often one hop;
-/// a copy goes to its receiver, wherever that is.
+/// Hop limit of unicast copies of multicast packets. The inner hop limit, often 1, scopes multicast
+/// routing and may be too low for a copy to reach its receiver.
 const COPY_HOP_LIMIT: u8 = 64;
 
 pub(super) struct Wire<'a> {
@@ -25,10 +26,10 @@ pub(super) struct Wire<'a> {
     tun: &'a OwnedFd,
     udp_port: u16,
     multicast_interface: u32,
-    /// Whether the kernel cuts bursts for us; withdrawn when the egress device cannot.
+    /// Whether UDP GSO is used. Cleared if the egress device does not support it.
     segmentation: Cell<bool>,
     shortcuts: RefCell<Shortcuts>,
-    /// Sockets whose IPv4 packets routers may cut at the moment.
+    /// IPv4 sockets that currently send without the DF bit.
     cut: RefCell<Vec<RawFd>>,
 }
 
@@ -89,8 +90,9 @@ impl<'a> Wire<'a> {
         if burst.len() <= segment {
             return sys::send(socket, to, &marks, burst);
         }
-        // Between network namespaces a burst travels whole, and Linux's multicast forwarding silently drops a packet that
-        // is longer than the next link's MTU without regard to how it will be cut.
+        // Do not use GSO for multicast. A GSO batch crosses network namespaces unsegmented, and
+        // Linux multicast forwarding silently drops it if its total length exceeds the next link's
+        // MTU.
         if multicast || !self.segmentation.get() {
             return sys::send_each(socket, to, &marks, burst, segment);
         }
@@ -99,7 +101,8 @@ impl<'a> Wire<'a> {
             ..marks
         };
         match sys::send(socket, to, &in_segments, burst) {
-            // The egress device has no checksum offload, or the kernel no UDP_SEGMENT.
+            // Disable GSO: the egress device lacks checksum offload, or the kernel lacks
+            // `UDP_SEGMENT`.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EIO | libc::EOPNOTSUPP)) => {
                 self.segmentation.set(false);
                 sys::send_each(socket, to, &marks, burst, segment)
@@ -108,8 +111,8 @@ impl<'a> Wire<'a> {
         }
     }
 
-    /// Has a socket send with or without IPv4's flag against fragments. A flow has it in all packets or in none, so that the
-    /// socket rarely changes.
+    /// Sets whether `socket` sends IPv4 packets with the DF bit. The option rarely changes, because
+    /// all packets of a flow have the same DF value.
     fn forbid_cutting(&self, socket: RawFd, forbid: bool) -> io::Result<()> {
         let mut cut = self.cut.borrow_mut();
         let discover = |how| sys::set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, how);
@@ -127,7 +130,8 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// Lets the kernel cut one outer packet; only for IPv6 packets of the size that always passes.
+    /// Sends one outer packet and lets the kernel fragment it. Used only for IPv6 packets within
+    /// the minimum MTU, which must always get through.
     fn send_in_fragments(
         &self,
         socket: RawFd,
@@ -157,8 +161,8 @@ impl Wire<'_> {
         }
     }
 
-    /// Sends a copy of a multicast burst to each receiver of its IP version. What is sealed once may be sent often: the
-    /// copies are the same packet, and each receiver takes it once.
+    /// Sends a unicast copy of a multicast burst to each receiver of the same IP version. Reusing
+    /// the ciphertext is safe, because the copies are identical and each receiver accepts only one.
     fn carry_copies(&self, route: &Route, burst: &[u8], segment: usize, to: &[IpAddr]) -> Sent {
         let mut outcome = Sent::Yes;
         for destination in to {
@@ -177,7 +181,8 @@ impl Wire<'_> {
     }
 }
 
-/// What is reported of several copies: the smallest path, which the sender must fit, else that one was refused.
+/// Combines the outcomes of two sends. `TooBig` with the smaller MTU takes precedence, followed by
+/// any other failure.
 fn worse(one: Sent, other: Sent) -> Sent {
     match (one, other) {
         (Sent::TooBig(one), Sent::TooBig(other)) => Sent::TooBig(one.min(other)),
@@ -199,7 +204,7 @@ impl Carrier for Wire<'_> {
     }
 
     fn reply(&mut self, packet: &[u8]) {
-        // An ICMP error that is lost is asked for again by the next packet that is too big.
+        // Ignore failure: the next oversized packet triggers another ICMP error.
         let _ = nix::sys::uio::writev(
             self.tun,
             &[IoSlice::new(&[0; virtio::LENGTH]), IoSlice::new(packet)],
@@ -207,7 +212,8 @@ impl Carrier for Wire<'_> {
     }
 }
 
-/// Kernels before 6.14 answer a burst of too large datagrams with `EINVAL`.
+/// Returns whether `error` means that the path MTU was exceeded. Kernels before 6.14 return
+/// `EINVAL` for a GSO batch with oversized segments.
 fn says_too_big(error: &io::Error, burst: bool) -> bool {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => true,

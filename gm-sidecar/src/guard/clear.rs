@@ -1,8 +1,8 @@
-//! Who sends unencrypted what a group protects.
+//! Tracks hosts that send protected traffic in plaintext.
 //!
-//! The kernel drops such packets and remembers their sources for a while, those of each group apart. Only a dropped packet
-//! is looked up; when there is no room for its source it is dropped all the same. What the kernel remembered is
-//! read together with the rules.
+//! The kernel drops such packets and records their source addresses in per-group sets with a
+//! timeout. Only dropped packets incur the set lookup, and they are dropped even if the set is
+//! full. The sets are read together with the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,31 +12,32 @@ use std::time::{Duration, Instant};
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use gm_core::offenders::{Offence, Offender, Offenders};
 
-/// Beginning of the names of the chains that drop these packets and of the sets of their sources; the group's number follows.
+/// Name prefix of the chains that drop plaintext packets and of the sets that record their sources.
+/// The group ID follows the prefix.
 const OF_GROUP: &str = "clear_group_";
-/// Sources that the kernel remembers of each group and IP version.
+/// Maximum number of recorded sources per group and IP version.
 const MOST: usize = 64;
-/// How long it remembers one that is silent; much longer than the time between two looks.
+/// Time after which an idle source expires from the set. Much longer than the polling interval.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// A source of unencrypted packets, as the kernel lists it.
+/// A sender of plaintext packets, parsed from an nftables set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClearSource {
-    /// Number of the group that protects them.
+    /// ID of the group whose policy requires the packets to be encrypted.
     pub group_id: u32,
     pub source: IpAddr,
-    /// Packets since the kernel remembers it.
+    /// Number of packets since the source was added to the set.
     pub packets: u64,
-    /// Time since the last of them.
+    /// Time since the source's last packet.
     pub silent: Duration,
 }
 
-/// The chain that drops unencrypted packets of a group.
+/// Returns the name of the chain that drops a group's plaintext packets.
 pub(super) fn chain(group_id: u32) -> String {
     format!("{OF_GROUP}{group_id}")
 }
 
-/// Groups that accept nothing unencrypted of what they protect.
+/// Returns the IDs of the groups that require inbound traffic to be encrypted.
 fn groups(plan: &TrafficPlan) -> BTreeSet<u32> {
     let of_group = |entry: &PlanEntry| match (entry.origin, entry.treatment) {
         (Origin::Group(group_id), Treatment::Protect { inbound: true, .. }) => Some(group_id),
@@ -45,7 +46,7 @@ fn groups(plan: &TrafficPlan) -> BTreeSet<u32> {
     plan.entries.iter().filter_map(of_group).collect()
 }
 
-/// The sets of sources.
+/// Returns the declarations of the sets that record plaintext senders.
 pub(super) fn sets(plan: &TrafficPlan) -> String {
     let mut text = String::new();
     for group_id in groups(plan) {
@@ -61,7 +62,8 @@ pub(super) fn sets(plan: &TrafficPlan) -> String {
     text
 }
 
-/// Names and rules of the chains. A source that finds no room ends its own rule only, so the drop stands alone.
+/// Returns the name and rules of each group's drop chain. `drop` is a separate rule, because a
+/// failed update of a full set aborts the rest of its rule.
 pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [String; 3])> {
     groups(plan).into_iter().map(|group_id| {
         let name = chain(group_id);
@@ -77,13 +79,14 @@ pub(super) fn chains(plan: &TrafficPlan) -> impl Iterator<Item = (String, [Strin
     })
 }
 
-/// The group whose sources are in the set of this name.
+/// Parses the group ID from the name of a source set.
 pub(super) fn group_of(set: &str) -> Option<u32> {
     let (group_id, _) = set.strip_prefix(OF_GROUP)?.split_once('_')?;
     group_id.parse().ok()
 }
 
-/// The sources in a line of a set's elements, as in `10.1.0.3 counter packets 2 bytes 168 expires 57s344ms`.
+/// Parses one line of set elements, such as
+/// `10.1.0.3 counter packets 2 bytes 168 expires 57s344ms`.
 pub(super) fn sources(group_id: u32, line: &str) -> impl Iterator<Item = ClearSource> {
     line.split(['=', '{', '}', ',']).filter_map(move |element| {
         let words: Vec<&str> = element.split_whitespace().collect();
@@ -101,7 +104,7 @@ pub(super) fn sources(group_id: u32, line: &str) -> impl Iterator<Item = ClearSo
     })
 }
 
-/// A time as `nft` writes it: `1m`, `57s344ms`.
+/// Parses an `nft` duration such as `1m` or `57s344ms`.
 fn time(text: &str) -> Option<Duration> {
     let mut total = Duration::ZERO;
     let mut rest = text;
@@ -122,20 +125,21 @@ fn time(text: &str) -> Option<Duration> {
     Some(total)
 }
 
-/// The last of these sources, for longer than the kernel remembers them.
+/// Most recent plaintext senders, retained after they expire from the kernel's sets.
 #[derive(Debug, Default)]
 pub struct ClearSources {
     last: Offenders,
-    /// Packets of each group and source that the kernel had counted at the last look, and when that was.
+    /// Kernel packet count per group and source at the last update.
     counted: BTreeMap<(u32, IpAddr), u64>,
     looked: Option<Instant>,
 }
 
 impl ClearSources {
-    /// Takes note of what the kernel remembers now.
+    /// Updates the records from the current contents of the kernel's sets.
     pub fn note(&mut self, now: Instant, sources: &[ClearSource]) {
         let mut before = std::mem::take(&mut self.counted);
-        // Without a packet nobody looks, and the kernel forgets.
+        // The sets are read only after new packets, so the previously counted entries may have
+        // expired since.
         let last = self.looked.replace(now);
         if last.is_some_and(|last| now.saturating_duration_since(last) > REMEMBERED) {
             before.clear();
@@ -143,7 +147,8 @@ impl ClearSources {
         for seen in sources {
             let key = (seen.group_id, seen.source);
             self.counted.insert(key, seen.packets);
-            // A source that the kernel forgot meanwhile is counted from the beginning.
+            // A lower count means that the entry expired and was re-added, so all of its packets
+            // are new.
             let known = before.get(&key).filter(|known| **known <= seen.packets);
             let packets = seen.packets - known.copied().unwrap_or(0);
             if packets > 0 {
@@ -159,7 +164,7 @@ impl ClearSources {
         }
     }
 
-    /// The last of all groups.
+    /// Returns the most recent plaintext senders of all groups.
     pub fn last(&self) -> &[Offender] {
         self.last.as_slice()
     }
@@ -220,7 +225,7 @@ mod tests {
         assert_eq!(look(&[source(2, 3)]), (2, seconds(3)));
         assert_eq!(look(&[source(2, 8)]), (2, seconds(3)), "nothing new");
         assert_eq!(look(&[source(5, 1)]), (5, seconds(1)));
-        // The kernel had forgotten it.
+        // The count drops because the kernel's entry expired.
         assert_eq!(look(&[source(1, 0)]), (6, seconds(0)));
         assert_eq!(look(&[]), (6, seconds(0)));
         assert_eq!(look(&[source(1, 0)]), (7, seconds(0)));

@@ -1,5 +1,5 @@
-//! Counters of the firewall rules, read without a program: a member looks at them all the time, also when it has nothing to
-//! do.
+//! Reads the firewall's counters over netlink. This avoids spawning `nft`, because even an idle
+//! member polls the counters continually.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,16 +11,16 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, Netfilte
 use crate::netfilter::{connect, send};
 use crate::netlink::receive;
 
-/// Parts of an object, and the kind that counts, from the kernel's `linux/netfilter/nf_tables.h`.
+/// Object attributes and the counter object type, from `linux/netfilter/nf_tables.h`.
 const TABLE: u16 = 1;
 const NAME: u16 = 2;
 const KIND: u16 = 3;
 const DATA: u16 = 4;
 const COUNTER: u32 = 1;
-/// The part of a counter that tells packets.
+/// Counter attribute that holds the packet count.
 const PACKETS: u16 = 2;
 
-/// Packets by the name of the counter; nothing when there is no such table.
+/// Returns the packet counts by counter name, or an empty map if `table` does not exist.
 pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
     let socket = connect()?;
     let question = NfTablesMessage::GetObject(vec![
@@ -40,7 +40,7 @@ pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
     }
 }
 
-/// Name and packets of a counter of `table`.
+/// Parses a counter's name and packet count. Returns `None` if the counter is not in `table`.
 fn counter(parts: &[DefaultNla], table: &str) -> Option<(String, u64)> {
     let part = |kind| {
         let part = parts.iter().find(|part| part.kind() & 0x3fff == kind)?;
@@ -81,7 +81,7 @@ mod tests {
             nft(&["-f", "-"], rules).expect("nft");
             let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
             for _ in 0..3 {
-                // Nobody listens there, which the next send may be told.
+                // Ignore errors: the port is closed, so a later send may report an ICMP error.
                 let _ = socket.send_to(b"one", "127.0.0.1:9");
             }
             let listing = nft(&["list", "table", "inet", "t"], "")

@@ -1,5 +1,5 @@
-//! The kernel's word that somebody changed our table, so that rules which are taken away are back at once; or that somebody
-//! translates addresses.
+//! Watches nftables netlink events. Detects changes to the member's table, so that deleted rules
+//! can be restored immediately, and detects new NAT chains.
 
 use std::ffi::c_int;
 use std::io;
@@ -12,10 +12,10 @@ use netlink_sys::{
 use super::table;
 use crate::netlink;
 
-/// `NFNLGRP_NFTABLES`, from the kernel's `linux/netfilter/nfnetlink.h`.
+/// Netlink multicast group for nftables events, from `linux/netfilter/nfnetlink.h`.
 const CHANGES: u32 = 7;
 
-/// Messages about tables, chains and rules.
+/// Netlink message types for changes to tables, chains and rules.
 const CHANGES_OF_RULES: [c_int; 6] = [
     libc::NFT_MSG_NEWTABLE,
     libc::NFT_MSG_DELTABLE,
@@ -24,31 +24,31 @@ const CHANGES_OF_RULES: [c_int; 6] = [
     libc::NFT_MSG_NEWRULE,
     libc::NFT_MSG_DELRULE,
 ];
-/// Octets of such a message before its parts: family, version, resource.
+/// Length of the `nfgenmsg` header (family, version, resource ID) that precedes the attributes.
 const FAMILY: usize = 4;
-/// The part of each of them with the name of the table, and that of a chain with its type, from the kernel's
-/// `linux/netfilter/nf_tables.h`.
+/// Attribute that holds the table name in table, chain and rule messages
+/// (`linux/netfilter/nf_tables.h`).
 const TABLE: u16 = 1;
 const KIND_OF_CHAIN: u16 = 7;
 
-/// What became of our table.
+/// A change to the nftables ruleset that affects the member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing; but there is a chain of others that translates addresses.
+    /// A NAT chain was added to another table. The member's table is unchanged.
     Translation,
-    /// It, or something in it, is new, other or gone; or that is not known.
+    /// The member's table was created or modified, or events were lost.
     Altered,
     Removed,
 }
 
-/// Changes of the rules of one member.
+/// Subscription to the nftables events that affect one member.
 pub struct RuleEvents {
     socket: TokioSocket,
     table: String,
 }
 
 impl RuleEvents {
-    /// Listens from now on. Needs a tokio runtime.
+    /// Subscribes to events for the table of `member`. Requires a tokio runtime.
     pub fn of(member: &str) -> io::Result<Self> {
         Ok(Self {
             socket: netlink::subscribe(NETLINK_NETFILTER, &[CHANGES])?,
@@ -56,9 +56,8 @@ impl RuleEvents {
         })
     }
 
-    /// Waits until our table was changed, by us or by somebody else, or may have been. Nothing is lost when the future is
-    /// dropped.
-    /// Fails when the socket can tell nothing any more.
+    /// Waits until any process, including this one, may have changed the member's table.
+    /// Cancel-safe. Fails if the netlink socket is no longer usable.
     pub async fn changed(&self) -> io::Result<Change> {
         loop {
             let first = self.last_in(self.socket.recv_from_full().await)?;
@@ -68,7 +67,8 @@ impl RuleEvents {
         }
     }
 
-    /// The last change in what else the kernel told by now: a transaction takes several datagrams.
+    /// Reads all pending events and returns the last change. One transaction spans several
+    /// datagrams.
     fn rest(&self) -> io::Result<Option<Change>> {
         let mut last = None;
         loop {
@@ -82,14 +82,15 @@ impl RuleEvents {
     fn last_in(&self, received: io::Result<(Vec<u8>, SocketAddr)>) -> io::Result<Option<Change>> {
         match received {
             Ok((octets, _)) => Ok(last_change(&octets, &self.table)),
-            // There was more than the socket can hold.
+            // The socket buffer overflowed and events were lost, so assume that the table changed.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(Some(Change::Altered)),
             Err(error) => Err(error),
         }
     }
 }
 
-/// What is left to tell of two changes: the last of our table, if anything is of ours.
+/// Merges two changes. The latest change to the member's table takes precedence over a new NAT
+/// chain.
 fn both(first: Option<Change>, later: Option<Change>) -> Option<Change> {
     match later {
         None | Some(Change::Translation) => first.or(later),
@@ -97,7 +98,8 @@ fn both(first: Option<Change>, later: Option<Change>) -> Option<Change> {
     }
 }
 
-/// The last of these messages that is about `table`, or cannot be read.
+/// Returns the last change to `table` in a netlink datagram. A malformed message counts as a
+/// modification.
 fn last_change(mut octets: &[u8], table: &str) -> Option<Change> {
     let mut last = None;
     while !octets.is_empty() {
@@ -111,7 +113,7 @@ fn last_change(mut octets: &[u8], table: &str) -> Option<Change> {
                 change_of(c_int::from(number), message.payload(), table),
             );
         }
-        // Messages begin at multiples of four octets.
+        // Netlink messages are aligned to four bytes.
         let length = usize::try_from(message.length()).unwrap_or(usize::MAX);
         let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
         octets = octets.get(next.max(4)..).unwrap_or_default();
@@ -119,8 +121,8 @@ fn last_change(mut octets: &[u8], table: &str) -> Option<Change> {
     last
 }
 
-/// What a message of this number says of `table`. Packets that are taken note of change elements of sets only. What rules
-/// consist of is not read: there may be thousands, each time.
+/// Classifies one nftables message with respect to `table`. Ignores set element updates, which
+/// packets trigger. Does not parse rule expressions, because each update may have thousands.
 fn change_of(number: c_int, content: &[u8], table: &str) -> Option<Change> {
     if !CHANGES_OF_RULES.contains(&number) {
         return None;
@@ -144,7 +146,8 @@ mod tests {
     use crate::guard::nft;
     use crate::own_network::in_own_network;
 
-    /// What is told when `nft` has done this: the kernel tells it before `nft` ends.
+    /// Runs an `nft` command and returns the resulting change. The kernel sends its events before
+    /// `nft` exits.
     fn told(events: &RuleEvents, command: &str) -> Option<Change> {
         nft(&["-f", "-"], command).expect("nft");
         events.rest().expect("a socket")

@@ -1,34 +1,36 @@
-//! Fragments that a gateway forwards, where an entry names ports.
+//! Marks forwarded fragments for encryption when a policy entry matches on ports.
 //!
-//! Routing rules compare ports, and the kernel finds none in a fragment, not even in the first. So those that are to be
-//! encrypted get a mark here, before they are routed, and a routing rule leads what bears it into our device.
+//! Policy routing sees no ports in a fragment, not even in the first. These rules mark the
+//! fragments that need encryption before routing, and an `ip rule` routes marked packets into the
+//! TUN device.
 
 use gm_core::member::traffic_plan::{TrafficPlan, Treatment};
 
 use super::matches::{has_ports, later_fragment, portless, selector_match};
 
-/// The chain that every packet meets before it is routed.
+/// Name of the prerouting base chain that detects fragments.
 pub(super) const HOOKED: &str = "fragments";
-/// The chain that compares fragments with the list.
+/// Name of the chain that matches fragments against the access list.
 pub(super) const CHAIN: &str = "fragmented";
 
-/// The mark of fragments that are to be encrypted, by the mark of our own packets.
+/// Returns the mark for fragments that need encryption, derived from the member's socket mark.
 pub(crate) fn mark(own: u32) -> u32 {
     own.checked_add(1).unwrap_or(1)
 }
 
-/// The mark of raw ESP that is taken past the IP stack, by the mark of our own packets.
+/// Returns the mark for raw ESP on the receive fast path, derived from the member's socket mark.
 pub(crate) fn diversion_mark(own: u32) -> u32 {
     mark(mark(own))
 }
 
-/// Whether any fragment gets a mark.
+/// Returns whether `plan` needs fragment marking, which is the case if an encrypting entry matches
+/// on ports.
 pub(crate) fn are_marked(plan: &TrafficPlan) -> bool {
     let mut encrypted = plan.outbound().filter(|(protect, _)| *protect);
     encrypted.any(|(_, selector)| has_ports(selector))
 }
 
-/// The rules of the chain that every packet meets.
+/// Returns the rules of the prerouting base chain.
 pub(super) fn hooked(device: &str) -> [String; 4] {
     [
         "type filter hook prerouting priority mangle; policy accept;".to_owned(),
@@ -38,7 +40,8 @@ pub(super) fn hooked(device: &str) -> [String; 4] {
     ]
 }
 
-/// The list as a gateway encrypts by it. The first fragment shows its ports, later ones follow it into the device.
+/// Returns the rules that mark fragments for encryption. First fragments are matched by port. Later
+/// fragments have no ports and are matched by address and protocol.
 pub(super) fn rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
     let marked = format!("meta mark set {:#x} return", mark(own_mark));
     let mut rules = Vec::new();
@@ -46,7 +49,7 @@ pub(super) fn rules(plan: &TrafficPlan, own_mark: u32) -> Vec<String> {
         let fits = selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, Treatment::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
-            // Routing finds its way without ports.
+            // No mark is needed, because routing handles this entry without seeing ports.
             rules.push(format!("{fits} return"));
             continue;
         }

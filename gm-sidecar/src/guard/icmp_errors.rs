@@ -1,8 +1,9 @@
-//! ICMP errors, which quote the packet that they are about.
+//! Stops ICMP errors from leaking decrypted data.
 //!
-//! A host or a gateway that cannot deliver a packet answers with the beginning of it: some hundred octets of what came to it
-//! encrypted. No permit may cover that answer, since permits can name a protocol, and a gateway answers by an address of its
-//! own. It is judged by the packet that it quotes, so that it does not leave unencrypted.
+//! An ICMP error quotes several hundred bytes of the undeliverable packet, which may have arrived
+//! encrypted. The error itself may match no permit rule, because rules can be protocol-specific and
+//! a gateway sends errors from its own address. The firewall therefore evaluates the policy against
+//! the quoted packet.
 
 use gm_core::ip::Family;
 use gm_core::ip::flow::number;
@@ -13,17 +14,18 @@ use gm_core::spd::Selector;
 use super::matches::ROSTER_MARK;
 use super::rule_order::{Way, in_order};
 
-/// Name of the chain that judges quoted packets.
+/// Name of the chain that checks the packet quoted in an ICMP error.
 pub(super) const CHAIN: &str = "quoted";
 
-/// The errors of both versions (RFC 792, RFC 4443 §3).
+/// Match expressions for ICMP and ICMPv6 errors (RFC 792, RFC 4443 §3).
 const ERRORS: [&str; 2] = [
     "icmp type { destination-unreachable, time-exceeded, parameter-problem }",
     "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
 ];
 
-/// Where things are in an error, in bits from its begin: its own header has eight octets. A quoted packet with options or
-/// extension headers has its ports elsewhere, and is taken for one with other ports.
+/// Bit offsets of the quoted packet's fields, from the start of the 8-byte ICMP header. If the
+/// quoted packet has IP options or extension headers, the port offsets are wrong and other bytes
+/// are compared as its ports.
 struct Places {
     address_bits: u32,
     source: u32,
@@ -33,7 +35,7 @@ struct Places {
     destination_port: u32,
 }
 
-/// Quoted IPv4 (RFC 791 §3.1).
+/// Field offsets for a quoted IPv4 packet (RFC 791 §3.1).
 const V4: Places = Places {
     address_bits: 32,
     source: 160,
@@ -43,7 +45,7 @@ const V4: Places = Places {
     destination_port: 240,
 };
 
-/// Quoted IPv6 (RFC 8200 §3).
+/// Field offsets for a quoted IPv6 packet (RFC 8200 §3).
 const V6: Places = Places {
     address_bits: 128,
     source: 128,
@@ -53,7 +55,8 @@ const V6: Places = Places {
     destination_port: 400,
 };
 
-/// Leads errors to the chain; nothing where no flow is encrypted.
+/// Returns the rules that jump to `CHAIN` for ICMP errors. Returns no rules if `plan` encrypts
+/// nothing.
 pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound().any(|(encrypted, _)| encrypted) {
         return Vec::new();
@@ -63,7 +66,8 @@ pub(super) fn jumps(plan: &TrafficPlan) -> Vec<String> {
         .to_vec()
 }
 
-/// The rules of the chain. What is quoted came this way, encrypted if we would send it so.
+/// Returns the rules of `CHAIN`. The quoted packet is matched as inbound traffic, and is assumed to
+/// have been encrypted if its entry encrypts outbound traffic.
 pub(super) fn rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &PlanEntry)| {
         let verdict = match entry.treatment {
@@ -75,14 +79,15 @@ pub(super) fn rules(plan: &TrafficPlan) -> Vec<String> {
     in_order(plan, Way::Inbound).iter().map(rule).collect()
 }
 
-/// What fits errors that quote a packet of `selector`.
+/// Returns a match expression for ICMP errors whose quoted packet matches `selector`.
 fn quotes(selector: &Selector) -> String {
     let (version, places) = match selector.family() {
         Family::V4 => ("ipv4", V4),
         Family::V6 => ("ipv6", V6),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
-    // An error goes to the source of the packet that it quotes.
+    // An ICMP error is addressed to the quoted packet's source, so the error has the roster mark if
+    // that source is a member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
     for (place, range) in [

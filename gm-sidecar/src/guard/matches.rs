@@ -1,4 +1,4 @@
-//! Selectors, addresses and interface names as match expressions of `nft`.
+//! Formats selectors, addresses and interface names as `nft` match expressions.
 
 use std::net::IpAddr;
 
@@ -6,10 +6,11 @@ use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 
-/// The mark of packets to and from addresses on the roster. Only pods have a roster, and their own mark is the default one.
+/// Mark of packets to or from addresses on the roster. The value can be fixed because only pods
+/// have a roster, and pods always use the default socket mark.
 pub(crate) const ROSTER_MARK: u32 = 0x4b;
 
-/// What fits every fragment but the first of a packet.
+/// Returns a match expression for non-initial fragments.
 pub(super) fn later_fragment(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x1fff != 0",
@@ -17,7 +18,7 @@ pub(super) fn later_fragment(family: Family) -> &'static str {
     }
 }
 
-/// The same flow whatever its ports.
+/// Returns a copy of `selector` that matches any port.
 pub(super) fn portless(selector: &Selector) -> Selector {
     Selector {
         source_ports: ANY_PORT,
@@ -26,7 +27,7 @@ pub(super) fn portless(selector: &Selector) -> Selector {
     }
 }
 
-/// Names of interfaces as a set.
+/// Formats interface names as an anonymous `nft` set.
 pub(super) fn names(all: &[impl std::fmt::Display]) -> String {
     let all: Vec<String> = all.iter().map(|name| format!("\"{name}\"")).collect();
     format!("{{ {} }}", all.join(", "))
@@ -36,7 +37,7 @@ pub(super) fn has_ports(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT || selector.destination_ports != ANY_PORT
 }
 
-/// What `nft` calls the header of an IP version, and the version itself.
+/// Returns the `nft` header and `nfproto` keywords for `family`, such as `("ip6", "ipv6")`.
 pub(crate) fn words(family: Family) -> (&'static str, &'static str) {
     match family {
         Family::V4 => ("ip", "ipv4"),

@@ -1,20 +1,23 @@
-//! Rules for pods whose containers may have the capability NET_RAW, as most runtimes give it.
+//! Rules for pods whose containers may have `NET_RAW`, which most container runtimes grant by
+//! default.
 //!
-//! Such a container has two ways around rules for IP packets. It can set our mark: [`Guard::confined`] is for that. And it can write
-//! frames straight to an interface, unencrypted, or to our device, past the NetworkPolicies. These have no route, which every packet
-//! of the IP stack has, and are dropped for that.
+//! Such a container can bypass IP-level rules in two ways. It can forge our mark, which
+//! [`Firewall::restrict_mark_to_ports`] handles. It can also use a packet socket to write plaintext
+//! frames to an interface, or to bypass NetworkPolicies through the TUN device. Unlike packets from
+//! the IP stack, those frames have no route attached, and these rules drop them on that basis.
 
 use super::{Guard, GuardError, commit, table, without};
 use crate::messages;
 
-/// Drops frames that are written to the protected interfaces, but for ARP and ESP over IPv4: the kernel sends the one so, and we the
-/// other. Like all rules, these stay when the process ends.
+/// Drops frames written directly to the protected interfaces, except ARP (sent by the kernel) and
+/// ESP over IPv4 (sent by the fast path). Like all firewall rules, these remain after the process
+/// exits.
 pub(crate) fn block_frames(guard: &Guard) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
     install(&interface_table(&guard.member), &guard.interfaces, &allowed);
 }
 
-/// The same for our device, which must be there.
+/// Drops all frames written directly to the TUN device, which must already exist.
 pub(crate) fn block_frames_to_device(guard: &Guard) {
     let device = std::slice::from_ref(&guard.device);
     install(&device_table(&guard.member), device, &[]);
@@ -22,7 +25,7 @@ pub(crate) fn block_frames_to_device(guard: &Guard) {
 
 fn install(table: &str, devices: &[String], allowed: &[&str]) {
     let devices: Vec<String> = devices.iter().map(|name| format!("{name:?}")).collect();
-    // Only a packet with a route has a routing class, be it 0.
+    // `rtclassid >= 0` matches exactly the packets that have a route attached.
     let allowed = ["meta rtclassid >= 0"].iter().chain(allowed);
     let allowed: Vec<String> = allowed.map(|it| format!("\t\t{it} accept\n")).collect();
     let text = format!(
@@ -43,7 +46,7 @@ pub(super) fn remove(member: &str) -> Result<(), GuardError> {
     let tables = [interface_table(member), device_table(member)];
     let text = tables.map(|table| without("netdev", &table)).concat();
     match commit(&text) {
-        // A kernel without this family has no such rules.
+        // A kernel without the netdev family rejects the command, and has no rules to remove.
         Err(GuardError::Refused(_)) => Ok(()),
         other => other,
     }

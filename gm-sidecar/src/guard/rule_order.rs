@@ -3,7 +3,7 @@
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
-/// Where a packet goes, as seen from this member.
+/// Direction of a packet relative to this member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
     Outbound,
@@ -19,7 +19,8 @@ impl Way {
     }
 }
 
-/// The list in the order in which a packet meets it: each entry with what it says of packets that go this way.
+/// Returns the access list in evaluation order, pairing each entry with its selector for
+/// `direction`.
 pub(super) fn in_order(plan: &TrafficPlan, way: Way) -> Vec<(Selector, &PlanEntry)> {
     let (local, group): (Vec<&PlanEntry>, Vec<&PlanEntry>) = plan
         .entries
@@ -33,7 +34,8 @@ pub(super) fn in_order(plan: &TrafficPlan, way: Way) -> Vec<(Selector, &PlanEntr
     let mirrored = group
         .iter()
         .map(|entry| (entry.selector.mirrored(), *entry))
-        // Whatever matches a selector of the list as written has been decided before.
+        // Skip mirrored selectors that are already in the list, because the earlier entry matches
+        // first.
         .filter(|(mirrored, _)| !group.iter().any(|other| other.selector == *mirrored));
     local.chain(written).chain(mirrored).collect()
 }

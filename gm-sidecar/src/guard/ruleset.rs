@@ -1,9 +1,11 @@
-//! The rules as text for `nft`: one table, and a policy chain for each direction.
+//! Generates the `nft` ruleset: one table with a policy chain for each direction.
 //!
-//! A packet we send is compared with the list as written. A packet that arrives was sent by a member with the same group
-//! list, so it is compared as written too; only the local list, written from this member's point of view, is exchanged. What
-//! matches nothing is then compared with the exchanged group list: an asymmetric rule without its mirror protects the
-//! answers as well, rather than letting half of a conversation go unencrypted.
+//! Outbound packets are matched against the access list as written. Inbound packets come from
+//! members with the same group list, so group entries also apply as written. Local entries are
+//! written from this member's point of view and are mirrored for inbound packets.
+//!
+//! Packets that match nothing are then matched against the mirrored group list. An asymmetric rule
+//! thus also protects replies, so that no connection is encrypted in only one direction.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,30 +22,32 @@ use super::{
     BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, translated, without,
 };
 
-/// The last priority before the kernel confirms a connection. Source NAT and every other filter have run by then.
+/// The last hook priority before conntrack confirms a connection. Source NAT and all other filters
+/// have run by then.
 const LAST: &str = "2147483646";
 
-/// What a link cannot work without: address resolution, router discovery, multicast listeners.
+/// ICMPv6 types that a link needs to work: neighbour discovery, router discovery and MLD.
 pub(crate) const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
-/// Pairs of addresses that are kept as examples of packets that match no permit.
+/// Maximum number of address pairs recorded as samples of packets that match no permit rule.
 const EXAMPLES: usize = 16;
 
-/// The place at which a policy chain sees a packet.
+/// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     /// The only check, on a host without NAT.
     Only,
     /// The last check, on a host with NAT.
     AfterNat,
-    /// An additional check of the addresses before NAT. It counts only drops, so that no packet is counted twice.
+    /// An additional check of the addresses before NAT. It counts only drops, so that no packet is
+    /// counted twice.
     BeforeNat,
 }
 
 impl Guard {
-    /// The whole transaction that puts `plan` in force.
+    /// Returns the `nft` transaction that installs the rules for `plan`.
     pub fn ruleset(&self, plan: &TrafficPlan) -> String {
         let name = table(&self.member);
         let (protected, others) = self.sides();
@@ -63,7 +67,8 @@ impl Guard {
             );
         }
         text.push_str(&clear::sets(plan));
-        // A closed member allows only the flows of its own configuration, which name the addresses before NAT.
+        // In the fail-close state only locally configured flows are allowed, and those use pre-NAT
+        // addresses.
         let has_nat = self.host_translates && !plan.closed;
         if has_nat {
             text.push_str(&translated::sets());
@@ -114,7 +119,7 @@ impl Guard {
             "input",
             &self.input(hook("input", "filter"), &others, "inbound_policy"),
         );
-        // What came encrypted and is for others goes on as it is, with our mark, by which it passes the rules for what leaves.
+        // Forward transit ESP unchanged. Setting our mark lets it pass the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
         let passes = format!("meta mark set {:#x} accept", self.mark);
         chain(
@@ -128,7 +133,8 @@ impl Guard {
                     self.device,
                     translated::mark(self.mark)
                 ),
-                // What leaves is judged once, by the chain for all that leaves.
+                // Check only the inbound policy here. The postrouting chain checks the outbound
+                // policy.
                 format!("iifname {protected} jump inbound_policy"),
             ],
         );
@@ -136,7 +142,7 @@ impl Guard {
         text
     }
 
-    /// The protected interfaces and all others, as conditions on a name.
+    /// Returns the interface name matches for the protected and the unprotected interfaces.
     fn sides(&self) -> (String, String) {
         if self.interfaces.is_empty() {
             let own = names(&["lo", self.device.as_str()]);
@@ -147,11 +153,12 @@ impl Guard {
         }
     }
 
-    /// What leaves is judged after the last change of its destination and of its way: the translation of Services, which
-    /// happens when a packet is made, sends it another way than was looked up before.
+    /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
+    /// DNAT in the output hook can change a packet's destination and route.
     fn output(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
-        // What is closed is led into our device as well, so that it does not leave while these rules are away. While they are
-        // there its sender is told, and it is counted.
+        // In the fail-close state, blocked traffic is also routed into the TUN device, so that it
+        // cannot leak if these rules are deleted. Filter that device too, so that senders get an
+        // error and the drops are counted.
         let judged = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.sides().1,
             (true, true) => names(&["lo"]),
@@ -170,7 +177,7 @@ impl Guard {
         rules.push(format!("icmpv6 type {{ {LINK_CONTROL} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if plan.closed {
-            // The groups that have keys already.
+            // Accept traffic into the TUN device for groups that already have keys.
             let encrypted = plan.outbound().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
                 let fits = selector_match(selector);
@@ -181,7 +188,8 @@ impl Guard {
         rules
     }
 
-    /// What our packets are like beside their mark, each with a space behind it.
+    /// Returns the match expressions that identify the member's own packets in addition to the
+    /// mark. Each non-empty expression ends with a space.
     fn own_packets(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.confined else {
             return vec![String::new()];
@@ -200,13 +208,14 @@ impl Guard {
         let mut rules = vec![
             hook,
             format!("iifname {others} accept"),
-            // These reach no socket but ours. They come first because nearly every packet is one. Where a packet comes from
-            // lets nothing in: anybody can put the address of a key server on it.
+            // ESP reaches only our sockets, and is matched first because it is nearly all of the
+            // traffic. No packet is accepted on its source address alone, because an attacker can
+            // spoof a key server's address.
             "meta l4proto esp accept".to_owned(),
             "udp dport 4500 accept".to_owned(),
             format!("icmpv6 type {{ {LINK_CONTROL} }} accept"),
             "meta l4proto igmp accept".to_owned(),
-            // Without these a path's MTU cannot be learned; they carry nothing else that is used.
+            // Path MTU discovery needs these ICMP errors. Only the MTU in them is used.
             "icmp type destination-unreachable icmp code frag-needed accept".to_owned(),
             "icmpv6 type packet-too-big accept".to_owned(),
         ];
@@ -214,7 +223,8 @@ impl Guard {
             rules.push(format!("udp dport {port} accept"));
         }
         if let Some(operator) = self.operator {
-            // Only what belongs to a connection of ours: who is not marked cannot open one.
+            // Accept the operator's packets except initial SYNs. Only sockets with our mark can
+            // open a connection to the operator.
             rules.push(format!(
                 "{} tcp sport {} tcp flags & (syn | ack) != syn accept",
                 address_match("saddr", operator.ip()),
@@ -261,8 +271,9 @@ fn policy(plan: &TrafficPlan, way: Way, check: Check) -> Vec<String> {
     rules
 }
 
-/// Counts packets for a destination of a permit from a source of none, and keeps examples. They are not encrypted, whether
-/// they leave unencrypted or a route leads them to our device all the same, where they are dropped.
+/// Returns rules that count and sample packets that match a permit rule's destination but no permit
+/// rule's source. Such packets are never encrypted: they either leave in plaintext or are routed
+/// into the TUN device and dropped.
 fn unmatched(plan: &TrafficPlan) -> Vec<String> {
     let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
@@ -304,7 +315,8 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
         .collect()
 }
 
-/// The rules of an entry for packets that `selector` fits: its own, or the same seen from the other end.
+/// Returns the rules that apply `entry` to packets matching `selector`, which is the entry's
+/// selector or its mirror.
 fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way, check: Check) -> Vec<String> {
     let treatment = entry.treatment;
     let drops = match (treatment, way) {
@@ -326,7 +338,8 @@ fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way, check: Check) -
     };
     let verdict = format!("counter name clear_{} {dropped}", way.name());
     let mut rules = vec![format!("{conditions} {verdict}")];
-    // Later fragments of a forwarded packet carry no ports to compare: none goes unencrypted between these addresses.
+    // Non-initial fragments of a forwarded packet have no ports, so drop all such plaintext
+    // fragments between these addresses.
     if has_ports(selector) {
         let fragment = later_fragment(selector.family());
         let fits = selector_match(&portless(selector));
@@ -335,7 +348,7 @@ fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way, check: Check) -
     rules
 }
 
-/// Lets pass what the list says may be clear.
+/// Returns a rule that counts and allows plaintext packets matching `selector`.
 fn passes(selector: &Selector, way: Way) -> String {
     let fits = selector_match(selector);
     format!("{fits} counter name {BYPASS}{} return", way.name())

@@ -83,7 +83,7 @@ fn closed_plan() -> TrafficPlan {
     TrafficPlan::before_registration(true, vec![ssh])
 }
 
-/// Compares with the file that was written and read by a person.
+/// Asserts that `text` equals the golden file, reporting the first line that differs.
 fn assert_golden(text: &str, golden: &str) {
     for (number, (ours, expected)) in text.lines().zip(golden.lines()).enumerate() {
         assert_eq!(ours, expected, "line {}", number + 1);
@@ -189,7 +189,8 @@ fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
             ..TrafficPlan::default()
         };
         guard.install(&plan).expect("rules");
-        // As what was decrypted does, this passes the rules, and then nobody takes it.
+        // Simulate a decrypted packet: it passes the firewall and reaches a closed port, which
+        // triggers an ICMP error.
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let marked = socket2::SockRef::from(&socket).set_mark(guard.mark);
         marked.expect("a mark");

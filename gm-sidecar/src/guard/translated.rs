@@ -1,9 +1,11 @@
-//! Encrypts forwarded packets whose source becomes a protected address only through NAT, such as those of containers.
+//! Encrypts forwarded packets whose source becomes a protected address only through NAT, such as
+//! those of containers.
 //!
-//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. The check after NAT drops the first
-//! one and remembers its source and the translated address. Later packets of that source get a mark, are routed like this
-//! host's own packets, and receive the same address on their way into the TUN device. Replies to a connection that arrived
-//! through destination NAT get the mark at once.
+//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. The check
+//! after NAT drops the first one and remembers its source and the translated address. Later packets
+//! of that source get a mark, are routed like this host's own packets, and receive the same address
+//! on their way into the TUN device. Replies to a connection that arrived through destination NAT
+//! get the mark at once.
 
 use std::collections::BTreeSet;
 
@@ -13,20 +15,23 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use super::fragments::diversion_mark;
 use super::matches::{range_text, words};
 
-/// The chain that drops a packet after NAT and remembers its source.
+/// Name of the chain that drops a packet after NAT and records its source.
 pub(super) const DROP: &str = "translated_drop";
-/// The chain that sets the mark.
+/// Name of the chain that marks NATed flows for encryption.
 const MARK: &str = "translated_mark";
 
-/// The kernel remembers this many sources per IP version. Packets of further sources are dropped and counted.
+/// Maximum number of recorded sources per IP version. Packets from further sources are dropped and
+/// counted.
 const MAX_SOURCES: usize = 4096;
 
-/// Returns the mark of these packets, given the mark of the member's own packets.
+/// Returns the mark for packets that need encryption after source NAT, derived from the member's
+/// socket mark.
 pub(crate) fn mark(own: u32) -> u32 {
     diversion_mark(own).checked_add(1).unwrap_or(1)
 }
 
-/// Declares the sources and their translations. Older kernels cannot look up a key in a map, so the set repeats the keys.
+/// Declares the set of NATed sources and the map to their translated addresses. Older kernels
+/// cannot test whether a map contains a key, so the set duplicates the map's keys.
 pub(super) fn sets() -> String {
     let limits = format!("size {MAX_SOURCES}; flags dynamic; timeout 24h;");
     let declare = |family| {
@@ -46,9 +51,10 @@ pub(super) fn chains(
 ) -> [(&'static str, Vec<String>); 4] {
     let mark = mark(own_mark);
     let mut drops = Vec::new();
-    // After destination NAT, and before routing.
+    // Priority -90 runs after destination NAT and before routing.
     let mut routes = vec!["type filter hook prerouting priority -90; policy accept;".to_owned()];
-    // Before the host's own rules, which would choose an address for the TUN device.
+    // Priority 98 runs before the host's own source NAT rules, which would pick an address for the
+    // TUN device.
     let mut translates = vec!["type nat hook postrouting priority 98; policy accept;".to_owned()];
     for (ip, family) in [Family::V4, Family::V6].map(words) {
         let original = format!("ct original {ip} saddr");
@@ -75,7 +81,8 @@ pub(super) fn chains(
     ]
 }
 
-/// Marks packets to protected destinations, unless a rule covers their source, which then keeps its address.
+/// Returns rules that mark packets to protected destinations. Packets whose source already matches
+/// a policy rule are not marked and keep their address.
 fn marks(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for (_, selector) in plan.outbound().filter(|(protect, _)| *protect) {

@@ -1,19 +1,19 @@
-//! Encrypted packets keep their addresses, whatever this host translates for others.
+//! Exempts ESP packets from the host's source NAT.
 //!
-//! A gateway often gives everything that leaves by its uplink an address of its own (`masquerade`). Whoever receives an
-//! encrypted packet with another address than its sender gave it drops it. So our packets are given their own address before
-//! others can give them one. The kernel does that once for a connection, and has to follow connections for it: only where it
-//! does so for others anyway.
+//! Gateways often masquerade all traffic on their uplink, but receivers drop ESP packets whose
+//! source address was rewritten. An earlier NAT chain therefore maps our packets to their own
+//! address, which works because the kernel chooses a translation only once per connection. The
+//! chain requires conntrack, so it is installed only if the host already uses NAT.
 
 use std::{fs, io};
 
 use super::{GuardError, TableFamily, commit, list, remove_table, table, without};
 use crate::netfilter::connections;
 
-/// UDP port of ESP in UDP (RFC 3948 §2.1).
+/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 const ESP_IN_UDP_PORT: u16 = 4500;
 
-/// Tables of the older kernel interface for rules, by IP version.
+/// Files that list the iptables-legacy tables for IPv4 and IPv6.
 const OLDER: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 
 /// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
@@ -22,8 +22,9 @@ pub fn has_legacy_nat() -> bool {
     OLDER.iter().any(has_nat)
 }
 
-/// Exempts packets with `mark` from source NAT, if other programs use it. Returns whether they use any kind of NAT.
-/// Errors: [`GuardError`].
+/// Exempts packets with `mark` from source NAT if the host has third-party source NAT rules, and
+/// removes the exemption otherwise. Returns whether the host uses any kind of NAT. Errors: Returns
+/// a [`FirewallError`] if `nft` fails.
 pub fn keep_addresses(member: &str, mark: u32) -> Result<bool, GuardError> {
     let own = own_table(member);
     let chains = list(&["chains"])?;
@@ -46,15 +47,15 @@ pub fn keep_addresses(member: &str, mark: u32) -> Result<bool, GuardError> {
     Ok(is_needed || translates(&chains, "prerouting"))
 }
 
-/// Forgets which encrypted packets were given another address before there was an exemption: the kernel goes on with that as
-/// long as packets come. Answers how many flows there were.
+/// Deletes the conntrack entries of ESP flows that were source-NATed before the exemption existed.
+/// Active flows would otherwise keep their entries alive. Returns the number deleted.
 fn forget_translated() -> io::Result<usize> {
     connections::forget(|sent, answered| {
         sent.destination_port == Some(ESP_IN_UDP_PORT) && sent.source != answered.destination
     })
 }
 
-/// Removes the exemption of `member`, if there is one.
+/// Removes the source NAT exemption of `member`, if there is one.
 pub(super) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &own_table(member))
 }
@@ -63,7 +64,7 @@ fn own_table(member: &str) -> String {
     format!("{}_addresses", table(member))
 }
 
-/// Returns whether a listing of chains has a NAT chain at `hook` that no member made.
+/// Returns whether the output of `nft list chains` has a third-party NAT chain at `hook`.
 fn translates(chains: &str, hook: &str) -> bool {
     let members = format!("table inet {}", table(""));
     let nat = format!("type nat hook {hook} ");

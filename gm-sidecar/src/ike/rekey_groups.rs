@@ -1,4 +1,4 @@
-//! Memberships of the multicast addresses on which rekeys arrive.
+//! Joins and leaves the multicast groups on which rekeys arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,21 +12,21 @@ use tokio::task::JoinHandle;
 use super::IkeSockets;
 use crate::datapath::join_source;
 
-/// Where multicast rekeys arrive, and from whom.
+/// A multicast address for rekeys and its allowed sources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RekeyGroup {
     /// The multicast address and port.
     pub address: SocketAddr,
-    /// Who may send there: the kernel asks routers for these sources only (RFC 4607) and keeps others away from us. Empty
-    /// for everybody.
+    /// Allowed senders, or empty for any source. The kernel subscribes only to these sources
+    /// (RFC 4607) and filters out all other senders.
     pub sources: BTreeSet<IpAddr>,
 }
 
 /// Membership of a multicast rekey group.
 pub(super) enum GroupMembership {
-    /// Joined on the socket of the same port.
+    /// Joined on the main IKE socket, which uses the same port.
     Shared,
-    /// A socket of its own.
+    /// Joined on a dedicated socket, which this task reads.
     Own(JoinHandle<()>),
 }
 
@@ -39,8 +39,8 @@ impl Drop for GroupMembership {
 }
 
 impl RekeyGroup {
-    /// One for each address of `wanted`, which names an address and the sources that one group wants there. Sources of the
-    /// other IP version send nothing there.
+    /// Merges the groups' `(address, sources)` pairs into one entry per multicast address. Ignores
+    /// sources of the other IP version.
     pub fn collect(wanted: impl Iterator<Item = (SocketAddr, Vec<IpAddr>)>) -> Vec<Self> {
         let mut groups: BTreeMap<SocketAddr, BTreeSet<IpAddr>> = BTreeMap::new();
         for (address, mut sources) in wanted {
@@ -59,8 +59,8 @@ impl RekeyGroup {
 }
 
 impl IkeSockets {
-    /// Joins the multicast groups on which rekeys arrive, on the interfaces with these indices, and
-    /// leaves those not named.
+    /// Joins the `desired` multicast rekey groups on the given interface indices and leaves all
+    /// other groups.
     pub fn set_rekey_groups(&mut self, wanted: &[RekeyGroup], interfaces: &[u32]) {
         let gone: Vec<RekeyGroup> = self
             .groups
@@ -143,7 +143,7 @@ fn join(socket: &Socket, group: &RekeyGroup, interface: u32) -> io::Result<()> {
     }
 }
 
-/// Leaves the group, whatever its sources.
+/// Leaves the multicast group for all sources.
 fn leave(socket: &Socket, group: &RekeyGroup, interface: u32) -> io::Result<()> {
     match group.address.ip() {
         IpAddr::V4(address) => {

@@ -1,4 +1,4 @@
-//! The connections that the kernel tracks.
+//! Bulk deletion of conntrack entries.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, Netfilte
 use super::{connect, send};
 use crate::netlink::receive;
 
-/// The packets of one direction of a connection, as far as the kernel tells.
+/// Conntrack tuple for one direction of a connection. Fields that the kernel omits are `None`.
 #[derive(Default)]
 pub(crate) struct Packets {
     pub(crate) protocol: Option<Protocol>,
@@ -47,8 +47,8 @@ impl Packets {
     }
 }
 
-/// Has the kernel forget every connection that `is_stale`, by what its client sends and what is answered. Answers how many
-/// there were.
+/// Deletes every conntrack entry for which `is_stale(original, reply)` is true. Returns the number
+/// of matching entries.
 pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Result<usize> {
     let socket = connect()?;
     let all = ConntrackMessage::Get(Vec::new());
@@ -68,7 +68,7 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
         let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
         send(&socket, family(source), delete, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
-            // One that ended by itself is forgotten already.
+            // The entry has already expired since the dump.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -76,7 +76,7 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
     Ok(count)
 }
 
-/// What the client of a connection sends and what is answered, as the kernel wrote them.
+/// Extracts the raw original tuple and the parsed reply tuple from a conntrack message.
 fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Packets)> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;

@@ -1,6 +1,7 @@
 //! Reads and changes the elements of nftables sets and maps.
 //!
-//! Running `nft` takes milliseconds, and longer the more elements a table has. So small changes go to the kernel over netlink.
+//! Running `nft` takes milliseconds, and longer the more elements a table has. So small changes go
+//! to the kernel over netlink.
 
 use std::fmt::{self, Write as _};
 use std::io;
@@ -20,10 +21,10 @@ use netlink_sys::Socket;
 
 use crate::netlink;
 
-/// `NFNL_SUBSYS_NFTABLES`, which the first and the last message of a batch name.
+/// Subsystem ID in the begin and end messages of an nftables batch.
 const NFTABLES: u16 = 10;
 
-/// One part of a key or a value.
+/// One component of a concatenated nftables key or value.
 #[derive(Clone, Copy)]
 pub(crate) enum Field {
     Address(IpAddr),
@@ -35,10 +36,10 @@ pub(crate) enum Field {
 
 /// The value of an element.
 pub(crate) enum Value {
-    /// The element belongs to a set.
+    /// No value, because the element belongs to a set rather than a map.
     None,
     Fields(Vec<Field>),
-    /// The name of a chain.
+    /// A `goto` verdict to the named chain.
     Goto(String),
 }
 
@@ -49,12 +50,12 @@ struct Operation {
     value: Option<Value>,
 }
 
-/// Changes that take effect together.
+/// Element changes that are applied atomically.
 #[derive(Default)]
 pub(crate) struct Batch(Vec<Operation>);
 
 impl Batch {
-    /// Adds an element. It may exist already, with the same value.
+    /// Adds an element. Adding an existing element with the same value is not an error.
     pub(crate) fn add(&mut self, set: String, key: Vec<Field>, value: Value) {
         let value = Some(value);
         self.0.push(Operation { set, key, value });
@@ -66,7 +67,8 @@ impl Batch {
         self.0.push(Operation { set, key, value });
     }
 
-    /// Adds `address` to the set `NAME_ipv4` or `NAME_ipv6`, or deletes it. It does not matter whether the set contains it.
+    /// Adds `address` to the set `NAME_ipv4` or `NAME_ipv6`, or deletes it if `present` is false.
+    /// Idempotent.
     pub(crate) fn set_address(&mut self, name: &str, address: IpAddr, present: bool) {
         let version = if address.is_ipv4() { 4 } else { 6 };
         let (set, key) = (
@@ -116,7 +118,7 @@ fn joined(fields: &[Field]) -> String {
     fields.join(" . ")
 }
 
-/// Encodes fields as the kernel has them in its registers: each starts at a multiple of four bytes.
+/// Encodes fields in the nftables register layout, where each field is aligned to four bytes.
 fn encoded(fields: &[Field]) -> DataAttribute {
     let mut bytes = Vec::new();
     for field in fields {
@@ -161,12 +163,13 @@ impl Operation {
     }
 }
 
-/// Sends batches. It keeps its socket, because closing one after a deletion blocks for milliseconds.
+/// Netlink client for set elements. Reuses its socket, because closing a socket after a deletion
+/// blocks for milliseconds.
 #[derive(Default)]
 pub(crate) struct Writer(Option<Socket>);
 
 impl Writer {
-    /// Applies all of `batch` to `table`, or nothing. Fails for a batch that exceeds the socket's buffer.
+    /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
     pub(crate) fn commit(&mut self, table: &str, batch: Batch) -> io::Result<()> {
         let Some(last) = batch.0.len().checked_sub(1) else {
             return Ok(());
@@ -195,7 +198,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the key of each element of a set with timeouts, and the time until the element expires.
+    /// Returns the key of each element of a set with timeouts, and the time until the element
+    /// expires.
     pub(crate) fn list(
         &mut self,
         table: &str,

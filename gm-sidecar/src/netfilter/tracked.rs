@@ -1,4 +1,4 @@
-//! Reads and writes single TCP connections in a connection tracking table.
+//! Reads and writes individual TCP entries in the conntrack table.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -69,19 +69,20 @@ impl Connection {
     }
 }
 
-/// A tracked connection.
+/// A conntrack entry for a TCP connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
-    /// The client's packets before NAT.
+    /// Client-to-server addresses before NAT.
     pub(crate) original: Connection,
-    /// The client's packets after NAT.
+    /// Client-to-server addresses after NAT.
     pub(crate) translated: Connection,
     status: Status,
     state: u8,
 }
 
 impl Entry {
-    /// Returns whether netfilter translates the connection. IPVS changes addresses without it.
+    /// Returns whether netfilter NAT applies to the connection. IPVS rewrites addresses without
+    /// setting the NAT status.
     pub(crate) fn has_nat(&self) -> bool {
         self.status.intersects(Status::NatMask)
     }
@@ -121,7 +122,8 @@ impl Entry {
     }
 }
 
-/// The table of the network namespace in which it was opened. It finds a connection by either of its directions.
+/// Handle to the conntrack table of the network namespace in which it was opened. Lookups match
+/// either direction of a connection.
 pub(crate) struct Tracked(Socket);
 
 impl Tracked {
@@ -138,13 +140,14 @@ impl Tracked {
             .map(drop)
     }
 
-    /// Makes the kernel accept any sequence numbers on a connection, if it tracks the connection.
+    /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
     pub(crate) fn accept_gaps(&self, connection: Connection) -> io::Result<()> {
         self.request(ConntrackMessage::New, connection, vec![liberal(None)], 0)
             .map(drop)
     }
 
-    /// Adds an established connection whose `original` packets become `translated`. If the two differ, it must not exist.
+    /// Inserts an established entry that translates `original` to `translated`. If the two differ,
+    /// the entry must not already exist.
     pub(crate) fn insert(&self, original: Connection, translated: Connection) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(original.reversed().encode()),

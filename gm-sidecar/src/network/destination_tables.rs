@@ -1,9 +1,10 @@
-//! Long lists of networks as routing tables.
+//! Compacts long lists of routing rules into routing tables.
 //!
-//! The kernel tries routing rules one after the other: for each packet whose socket has no route yet, and twice for each
-//! that arrives, to see where its source is. In a routing table it finds a network in the same time however many there
-//! are. So rules in a row that look at nothing but the destination become one rule and a table, where the longest prefix
-//! says what the first rule that matches has said.
+//! The kernel evaluates routing rules linearly: once for each packet without a cached route, and
+//! twice for each inbound packet because of source validation. A table lookup does not slow down
+//! with the number of networks. Consecutive rules that match only the destination therefore become
+//! one rule and a table, in which the longest prefix gives the same result as the first matching
+//! rule.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use ipnet::IpNet;
 use super::known_sources;
 use super::routing_plan::{MAIN_TABLE, Route, RouteKind, RoutingPlan, Rule, everything};
 
-/// A plan takes every other table, and the next plan those between: a table in use is never changed.
+/// Parity of the routing table IDs that a plan uses. Successive plans alternate, so a table is
+/// never modified while in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Turn {
     #[default]
@@ -32,9 +34,9 @@ impl Turn {
 }
 
 impl RoutingPlan {
-    /// The same plan with tables in place of long lists. `tunnel` is the table that leads into the TUN device whatever the
-    /// destination; the next one is in use, too, and those after it are taken. With `has_later_rules`, rules of others
-    /// come after these: what the list sends to the main table must not reach them.
+    /// Replaces long runs of rules with routing tables. `tunnel` is the table that routes into the
+    /// TUN device. `tunnel + 1` is reserved, and new tables get higher IDs. `has_later_rules` means
+    /// that third-party rules follow ours, so packets for the main table must not fall through.
     pub(super) fn in_tables(mut self, tunnel: u32, turn: Turn, has_later_rules: bool) -> Self {
         let first = tunnel.saturating_add(2 + turn as u32);
         let mut tables = (first..).step_by(2);
@@ -50,7 +52,8 @@ impl RoutingPlan {
                 self.shorten(list, tunnel, &mut tables, has_later_rules)
             };
             let known = in_tables(&by_source);
-            // Where there are two lists, nothing with a source meets the first one.
+            // If there is a list for known sources, packets with a source never reach the other
+            // list, so omit that list's source rules.
             let meets = |rule: &&Rule| known.is_empty() || rule.source.is_none();
             let list: Vec<Rule> = list.iter().filter(meets).cloned().collect();
             let unknown = in_tables(&list);
@@ -68,8 +71,8 @@ impl RoutingPlan {
         self
     }
 
-    /// A list of one IP version with tables in place of rules in a row that look at no more than source and destination, and
-    /// at the same source.
+    /// Compacts the rules of one IP version. Each run of rules that match only addresses and share
+    /// a source becomes a table.
     fn shorten(
         &mut self,
         mut list: Vec<Rule>,
@@ -77,8 +80,8 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<Rule> {
-        // Neighbours that lead to the same table may change places: what can be gathered goes next to what was gathered
-        // before, else to the end, where more may follow.
+        // Adjacent rules with the same table can be reordered. Rules that continue the previous run
+        // go first. Other mergeable rules go last, where the following rules may extend their run.
         let mut open = None;
         let mut left = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
@@ -93,7 +96,7 @@ impl RoutingPlan {
                 let count = source.and_then(|source| alike.get(&source).copied());
                 let place = match count {
                     Some(_) if source == open => 0,
-                    // Nothing follows: what most rules say is asked first.
+                    // No rules follow, so put the most common source first.
                     _ if left == 0 => 1 + all - count.unwrap_or(0),
                     _ => 1 + count.unwrap_or(0),
                 };
@@ -127,8 +130,9 @@ impl RoutingPlan {
         shortened
     }
 
-    /// Puts what the rules of `run` say into `table`, and answers the rules that are left of them. What is sent unencrypted
-    /// goes on to the rules that follow, unless one of them would take it elsewhere.
+    /// Converts the rules in `run` into routes in `table` and returns the rules that are still
+    /// needed. Plaintext destinations fall through with a `throw` route, and keep their own rule
+    /// only if a later rule could capture them.
     fn gather(
         &mut self,
         run: &[Rule],
@@ -179,7 +183,8 @@ impl RoutingPlan {
 }
 
 impl Rule {
-    /// The source that it looks at, if it looks at nothing else but the destination, and says only: into the device or not.
+    /// Returns the rule's source if the rule can be merged into a table. Such a rule matches only
+    /// addresses and selects the `tunnel` or the main table.
     fn gathers(&self, tunnel: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,
@@ -193,7 +198,7 @@ impl Rule {
         self.destination.unwrap_or_else(|| everything(self.family))
     }
 
-    /// Whether it may match packets to `network`.
+    /// Returns whether the rule's destination overlaps `network`.
     fn concerns(&self, network: IpNet) -> bool {
         self.network().contains(&network) || network.contains(&self.network())
     }
@@ -239,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Whether the kernel sends a packet into the device.
+    /// Simulates the kernel's route lookup and returns whether the packet enters the TUN device.
     fn enters(plan: &RoutingPlan, destination: IpAddr, protocol: u8) -> bool {
         let matching = plan.rules.iter().filter(|rule| {
             rule.destination
@@ -263,7 +268,7 @@ mod tests {
         false
     }
 
-    /// Every list of four rules that look at one of four destinations, and perhaps at the protocol.
+    /// Checks every list of four rules over four destinations, with and without a protocol match.
     #[test]
     fn a_packet_goes_where_the_list_sends_it() {
         let rules: Vec<Rule> = NETWORKS

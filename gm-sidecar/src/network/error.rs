@@ -1,8 +1,8 @@
-//! What keeps routes and rules from being changed, and what to do about it.
+//! Routing and interface errors.
 
 use super::BANK;
 
-/// Why routes or rules could not be changed.
+/// Error changing routes or routing rules, or validating an interface.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     #[error("routing: the kernel's netlink socket cannot be opened")]
@@ -22,7 +22,7 @@ pub enum NetworkError {
     )]
     Encrypting {
         interface: String,
-        /// Its kind, as `ip -details link` shows it.
+        /// Link type, as shown by `ip -details link`.
         kind: String,
     },
     #[error(
@@ -35,7 +35,7 @@ pub enum NetworkError {
          `ip route get` shows for another member"
     )]
     Unused(String),
-    /// The interface to register from has no address that fits the key server's.
+    /// `localInterface` has no address of the key server's IP version.
     #[error(
         "localInterface: `{interface}` has no address of the IP version of {remote}; give it one, or \
          name another interface"

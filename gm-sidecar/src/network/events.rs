@@ -1,5 +1,5 @@
-//! The kernel's word that links, addresses, routes, routing rules or switches of interfaces changed, so that nobody has to
-//! read them all the time.
+//! Watches rtnetlink for changes to links, addresses, routes, routing rules and interface sysctls,
+//! to avoid polling.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -8,25 +8,28 @@ use netlink_sys::{AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_R
 
 use crate::netlink;
 
-/// Links; addresses, routes, rules and switches of IPv4 and of IPv6: `RTNLGRP_…` of the kernel's `linux/rtnetlink.h`.
+/// Netlink multicast groups for links and for IPv4 and IPv6 addresses, routes, rules and netconf
+/// (`RTNLGRP_*` in `linux/rtnetlink.h`).
 const GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
-/// Where routes change all the time, as those of the Internet do, looks take one part in so many of the time.
+/// Rate limit under constant route churn, as with a full Internet table: network checks use at most
+/// `1 / CPU_SHARE_DIVISOR` of the time.
 const SHARE: u32 = 20;
-/// How much of that may be used ahead: changes come several at once, and the next one may not wait.
+/// Burst allowance of the rate limit, so that a few changes in quick succession are handled without
+/// delay.
 const AHEAD: Duration = Duration::from_secs(2);
 
-/// Tells when a look is due.
+/// Rate-limited notifications that the network configuration must be rechecked.
 pub struct NetworkEvents {
     socket: TokioSocket,
-    /// When to look at what was told.
+    /// Scheduled time of the next check, if an event is pending.
     due: Option<Instant>,
-    /// When the looks so far will have had their share of the time.
+    /// Time at which the rate limit's budget is fully replenished.
     paid: Instant,
 }
 
 impl NetworkEvents {
-    /// Listens from now on. Needs a tokio runtime.
+    /// Subscribes to rtnetlink events. Requires a tokio runtime.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             socket: netlink::subscribe(NETLINK_ROUTE, &GROUPS)?,
@@ -35,8 +38,8 @@ impl NetworkEvents {
         })
     }
 
-    /// Waits until something changed, and the look before was long enough ago. Nothing is lost when the future is dropped.
-    /// Fails when the socket can tell nothing any more.
+    /// Waits until the network has changed and the rate limit allows a check. Cancel-safe. Fails if
+    /// the netlink socket is no longer usable.
     pub async fn due(&mut self) -> io::Result<()> {
         if self.due.is_none() {
             is_news(self.socket.recv_from_full().await.map(drop))?;
@@ -45,23 +48,23 @@ impl NetworkEvents {
         if let Some(due) = self.due {
             tokio::time::sleep_until(due.into()).await;
         }
-        // What was told meanwhile is seen by the same look.
+        // Discard events that arrived while sleeping, because the upcoming check covers them.
         self.rest()?;
         self.due = None;
         Ok(())
     }
 
-    /// Takes note of a look that took so much of the processor's time.
+    /// Charges the CPU time of a check to the rate limit.
     pub fn looked(&mut self, took: Duration) {
         self.paid = self.paid.max(Instant::now()) + took.saturating_mul(SHARE);
     }
 
-    /// When the next look may begin.
+    /// Returns the earliest time at which the next check may start.
     fn next(&self) -> Instant {
         self.paid.checked_sub(AHEAD).unwrap_or(self.paid)
     }
 
-    /// Whether anything else was told by now.
+    /// Discards all pending events and returns whether there were any.
     fn rest(&self) -> io::Result<bool> {
         let mut any = false;
         loop {
@@ -76,7 +79,7 @@ impl NetworkEvents {
     }
 }
 
-/// More than the socket could hold is news, too.
+/// Treats a socket buffer overflow (`ENOBUFS`) as a received event.
 fn is_news(received: io::Result<()>) -> io::Result<()> {
     match received {
         Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(()),
@@ -99,7 +102,7 @@ mod tests {
                 ip("link set far up");
                 ip("link set eth0 up");
                 let mut events = NetworkEvents::listen().expect("a socket");
-                // The kernel tells before the program that made the change ends.
+                // The kernel sends the event before `ip` exits, so there is no need to wait.
                 for words in [
                     "link set eth0 mtu 1400",
                     "address add 192.0.2.1/24 dev eth0",

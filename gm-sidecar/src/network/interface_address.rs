@@ -1,21 +1,23 @@
-//! The address of an interface that the member is told to register from.
+//! Selects the source address for registration from the configured interface.
 
 use std::net::IpAddr;
 
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 
-/// What makes an address a worse one to register from, the worst first: it may be another host's, and nothing is sent from it
-/// as long as that is not known (RFC 4862 §5.4); it is deprecated, as an address that gateways hand to each other often is
-/// (§5.5.4); it is temporary, and the member would register again with each that follows (RFC 8981). The kernel has one flag
-/// for temporary addresses of IPv6 and for those of IPv4 that are not the first of their network.
+/// Flags that make an address less suitable for registration, worst first.
+///
+/// A tentative address may be a duplicate and cannot send until duplicate address detection
+/// succeeds (RFC 4862 §5.4). A deprecated address (§5.5.4) is often a virtual address that moves
+/// between gateways. A temporary address (RFC 8981) would cause a re-registration at each rotation.
+/// The kernel uses one flag for temporary IPv6 and secondary IPv4 addresses.
 const DRAWBACKS: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,
     AddressHeaderFlags::Secondary,
 ];
 
-/// The best of an interface's addresses from which `remote` can be asked, the first of equals; `None` when it has none of that
-/// IP version.
+/// Selects the best source address for reaching `remote`, preferring the first on a tie. Returns
+/// `None` if there is no usable address of that IP version.
 pub(super) fn address_towards(known: &[AddressMessage], remote: IpAddr) -> Option<IpAddr> {
     known
         .iter()
@@ -25,7 +27,8 @@ pub(super) fn address_towards(known: &[AddressMessage], remote: IpAddr) -> Optio
         .map(|(address, _)| address)
 }
 
-/// Our address. Where a link has two ends, `Address` is the other one.
+/// Returns the local address in an address message. On a point-to-point link, the `Address`
+/// attribute is the peer's address.
 pub(super) fn own_end(found: &AddressMessage) -> Option<IpAddr> {
     let mut address = None;
     for attribute in &found.attributes {
@@ -38,7 +41,8 @@ pub(super) fn own_end(found: &AddressMessage) -> Option<IpAddr> {
     address
 }
 
-/// From a link-local IPv6 address nobody behind a router is reached.
+/// Returns whether `address` is an IPv6 link-local address, which cannot reach hosts beyond a
+/// router.
 fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
@@ -61,7 +65,7 @@ mod tests {
     #[test]
     fn a_member_registers_from_an_address_that_lasts() {
         let permanent = AddressHeaderFlags::Permanent;
-        // The kernel names the newest IPv6 address first.
+        // The kernel lists the newest IPv6 address first.
         let mut all = vec![
             known("2001:db8::5", permanent | AddressHeaderFlags::Tentative),
             known("2001:db8::4", permanent | AddressHeaderFlags::Deprecated),

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use super::{Network, NetworkError, Stacked, interface_address, stacked};
 
 impl Network {
-    /// Largest packet, in octets, that every protected interface carries.
-    /// Errors: [`NetworkError`] when an interface has gone.
+    /// Returns the smallest MTU of the protected interfaces. Errors: Returns a [`NetworkError`] if
+    /// an interface no longer exists.
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
         let mut smallest = u16::MAX;
         for interface in &self.names.interfaces {
@@ -16,8 +16,8 @@ impl Network {
         Ok(smallest)
     }
 
-    /// Interface index of the first protected interface, where encrypted multicast leaves.
-    /// Errors: [`NetworkError`] when the interface has gone.
+    /// Returns the index of the first protected interface, which is used to send encrypted
+    /// multicast. Errors: Returns a [`NetworkError`] if the interface no longer exists.
     pub async fn first_interface_index(&self) -> Result<u32, NetworkError> {
         match self.names.interfaces.first() {
             Some(interface) => self.kernel.index_of(interface).await,
@@ -25,12 +25,13 @@ impl Network {
         }
     }
 
-    /// Indices of the protected interfaces, in the order of the configuration.
+    /// Returns the indices of the protected interfaces, in configuration order.
     pub async fn interface_indices(&self) -> Result<Vec<u32>, NetworkError> {
         self.kernel.indices_of(&self.names.interfaces).await
     }
 
-    /// Protected interfaces that carry no multicast, so that no rekey by multicast can arrive there.
+    /// Returns the protected interfaces that lack multicast support and so cannot receive multicast
+    /// rekeys.
     pub async fn without_multicast(&self) -> Result<Vec<String>, NetworkError> {
         let mut without = Vec::new();
         for interface in &self.names.interfaces {
@@ -41,9 +42,9 @@ impl Network {
         Ok(without)
     }
 
-    /// Our own address from which `remote` is asked: that of the interface `from`, else the one that the ordinary routes
-    /// choose.
-    /// Errors: [`NetworkError`] when the interface has none or is not there, or there is no route.
+    /// Returns the source address for reaching `remote`: an address of the interface `from` if
+    /// given, otherwise the address that normal routing selects. Errors: Returns a [`NetworkError`]
+    /// if the interface is missing or has no suitable address, or if there is no route.
     pub async fn source_towards(
         &self,
         remote: IpAddr,
@@ -59,14 +60,15 @@ impl Network {
         })
     }
 
-    /// Returns the addresses of the protected interfaces, as of the last change of the routes.
+    /// Returns the addresses of the protected interfaces, as of the last routing update.
     pub fn addresses(&self) -> &[IpAddr] {
         self.basis
             .as_ref()
             .map_or(&[], |basis| &basis.host.addresses)
     }
 
-    /// Returns an error if no protected interface had an address or a route at the last change of the routes.
+    /// Returns an error if no protected interface had an address or a route at the last routing
+    /// update.
     pub fn check_in_use(&self) -> Result<(), NetworkError> {
         match self.basis.as_ref().map(|basis| &basis.host) {
             Some(host) if host.addresses.is_empty() && !host.has_protected_route => {
@@ -76,7 +78,8 @@ impl Network {
         }
     }
 
-    /// Returns the protected interfaces whose IP traffic belongs to an unprotected one.
+    /// Returns the protected interfaces whose IP traffic is handled by an unprotected upper device,
+    /// such as a bridge or bond.
     pub async fn stacked(&self) -> Result<Vec<Stacked>, NetworkError> {
         let (links, addressed) = (self.kernel.links().await?, self.kernel.addressed().await?);
         Ok(stacked::find(&links, &addressed, &self.names.interfaces))

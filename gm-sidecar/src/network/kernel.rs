@@ -1,7 +1,7 @@
-//! The conversation with the kernel's routing socket.
+//! The member's rtnetlink client.
 //!
-//! Everything made here carries our own routing protocol number, by which it is found again after a
-//! crash and told apart from what others made.
+//! All rules and routes created here carry our routing protocol number. The number distinguishes
+//! them from third-party entries and identifies them after a crash.
 
 mod host;
 mod links;
@@ -17,7 +17,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteProtocol};
 
 use super::NetworkError;
 
-/// Routing protocol number of everything we make (`ip route show proto 179`).
+/// Routing protocol number of the member's rules and routes (`ip route show proto 179`).
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
 
 /// Index of the loopback interface in every network namespace.
@@ -41,7 +41,7 @@ async fn collect<T>(
 ) -> Result<Vec<T>, NetworkError> {
     match items.try_collect().await {
         Ok(items) => Ok(items),
-        // A family that the kernel lacks has no rules and no routes.
+        // Treat an unsupported address family as having no rules or routes.
         Err(error) if number(&error) == Some(EAFNOSUPPORT) => Ok(Vec::new()),
         Err(error) => Err(refused(action.to_owned(), &error)),
     }
@@ -71,7 +71,7 @@ fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Success, or an answer that means the same.
+/// Converts a netlink result, treating the errno values in `ignored` as success.
 fn settle(
     result: Result<(), rtnetlink::Error>,
     harmless: &[i32],

@@ -1,4 +1,4 @@
-//! What a real kernel makes of a list, in a network namespace of the test's own.
+//! Tests routing plans against the real kernel, each in its own network namespace.
 
 use std::process::Command;
 
@@ -40,14 +40,14 @@ fn output(words: &str) -> String {
     String::from_utf8_lossy(&output.expect("ip runs").stdout).into_owned()
 }
 
-/// The device that packets to this address take, with further words about them.
+/// Returns the output device that `ip route get` reports for the given arguments.
 fn device(words: &str) -> String {
     let text = output(&format!("route get {words}"));
     let mut words = text.split_whitespace().skip_while(|word| *word != "dev");
     words.nth(1).unwrap_or_default().to_owned()
 }
 
-/// A gateway: `eth0` leads to others, `site` to hosts behind it.
+/// Sets up a gateway with the uplink `eth0` and the LAN interface `site`.
 fn gateway() {
     for words in [
         "link set lo up",
@@ -75,7 +75,8 @@ fn gateway() {
     }
 }
 
-/// Does it with the device's number and a network that holds `eth0` to be protected.
+/// Runs `setup` in a new network namespace, then calls `work` with a `Network` that protects `eth0`
+/// and the TUN device's index.
 fn in_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, scene: fn()) {
     in_own_network(move || {
         scene();
@@ -134,7 +135,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
         };
         network.apply(&plan, tun).await.expect("a plan");
         for (packet, taken) in [
-            // Sockets that have not chosen an address, and that have.
+            // Local sockets, with and without a bound source address.
             ("10.9.0.5", "getvpn0"),
             ("10.9.0.5 from 10.1.1.2", "getvpn0"),
             ("10.9.0.5 from 192.0.2.1", "eth0"),
@@ -147,7 +148,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
             ("10.7.0.9 from 192.168.5.5 iif site", "site"),
             ("fd00:9::5 from fd00:7::5 iif site", "getvpn0"),
             ("fd00:9::5 from 2001:db8:5::5 iif site", "eth0"),
-            // Encrypted packets for hosts behind it and for others.
+            // ESP for a host behind the gateway, and ESP in transit to another site.
             (
                 "10.7.0.5 from 10.9.0.5 iif eth0 ipproto udp sport 4500 dport 4500",
                 "lo",
@@ -159,11 +160,11 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
         ] {
             assert_eq!(device(packet), taken, "{packet}: {}", output("rule"));
         }
-        // A next hop is looked for on the link, though a rule covers its address.
+        // A next hop must resolve on the link even though a policy rule covers its address.
         ip("route add 192.168.77.0/24 via 10.1.1.1");
         assert_eq!(device("192.168.77.1"), "eth0");
 
-        // With so many rules that there is no room for both lists, there is one.
+        // With too many rules for both lists, the per-source list is omitted.
         let mut many = plan.clone();
         let one = |port| {
             let mut entry = between("10.0.0.0/8", "10.0.0.0/8");
@@ -178,7 +179,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
             "getvpn0"
         );
 
-        // The next plan replaces all of it.
+        // An empty plan removes all previous policy rules.
         network
             .apply(&TrafficPlan::default(), tun)
             .await
@@ -255,7 +256,7 @@ fn what_is_closed_enters_the_device_and_is_refused_without_it() {
         assert_eq!(ways()[4..], open);
         let gone = network.apply(&plan, tun).await.expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
-        // A later process takes it over, and the last one takes it away.
+        // The fail-close routes outlive the device until they are removed explicitly.
         network.remove().await.expect("its end");
         assert!(!output("route show table all").contains("proto 179"));
         assert_eq!(ways()[..1], ["eth0"]);
@@ -263,7 +264,7 @@ fn what_is_closed_enters_the_device_and_is_refused_without_it() {
     in_network(work, gateway);
 }
 
-/// Whether packets to this address enter the device.
+/// Returns whether packets to `destination` are routed into the TUN device.
 fn enters(destination: &str) -> bool {
     output(&format!("route get {destination}")).contains("dev getvpn0")
 }
@@ -301,7 +302,7 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
             assert!(enters("10.2.0.1") && !enters("10.1.0.1") && !enters("203.0.113.1"));
             assert!(enters("fd00:2::1") && !enters("fd00:1::1") && !enters("2001:db8:7::1"));
 
-            // As if another change had been given up halfway.
+            // Simulate the leftovers of an update that failed halfway.
             ip("route add 10.2.0.0/16 dev getvpn0 table 7851 proto 179");
             ip("rule add to 10.2.0.0/16 lookup 7851 pref 6000 proto 179");
             network.unfinished = true;

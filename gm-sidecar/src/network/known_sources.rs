@@ -1,8 +1,8 @@
-//! One list for packets whose source is known, and one for sockets that have not chosen theirs.
+//! Keeps separate routing rule lists for packets with a known source and for unbound sockets.
 //!
-//! A socket without an address is led by its destination alone, and gets the address that the route names. A packet that
-//! comes by, or that leaves from a certain address of ours, must fit the source as well: an entry that does not name it says
-//! nothing about it. Rules that only jump keep the two lists apart.
+//! An unbound socket is routed by destination alone and gets the route's preferred source address.
+//! Forwarded packets and packets from bound sockets must also match the entry's source. `goto`
+//! rules select between the two lists.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -12,8 +12,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE, Rule};
 
-/// Joins both lists of one IP version, if there are two. Packets with `translated_mark` use the list for unknown sources,
-/// because NAT will give them an address of this host.
+/// Joins the rule lists for unknown and known sources of one IP version. Packets with
+/// `translated_mark` use the list for unknown sources, because NAT will give them an address of
+/// this host.
 pub(super) fn join(
     family: Family,
     unknown: Vec<Rule>,
@@ -29,12 +30,13 @@ pub(super) fn join(
         ..Rule::new(family, MAIN_TABLE)
     };
     let mut joined = match family {
-        // Without a source a packet has the address 0.0.0.0 here.
+        // In IPv4, a lookup without a source uses the address 0.0.0.0.
         Family::V4 => vec![
             onward(Some(Ipv4Net::from(Ipv4Addr::UNSPECIFIED).into()), 2),
             onward(None, unknown.len() + 2),
         ],
-        // Here it fits no rule that names a source, and any other packet fits one of these.
+        // In IPv6, a lookup without a source matches no rule that has a source. Every other lookup
+        // matches one of these two `/1` prefixes.
         Family::V6 => [(0, 3), (0x8000, 2)]
             .map(|(first, places)| {
                 let half = Ipv6Net::new(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0), 1);
@@ -56,7 +58,8 @@ pub(super) fn join(
     joined
 }
 
-/// The order in which rules are made: what others jump to comes first. They go in the opposite order.
+/// Returns the indices of `rules` in installation order, with `goto` targets first. Rules are
+/// deleted in the reverse order.
 pub(super) fn order(rules: &[Rule]) -> Vec<usize> {
     let ends = rules
         .iter()

@@ -1,9 +1,9 @@
-//! Memberships of protected multicast groups.
+//! Mirrors memberships of protected multicast groups between interfaces.
 //!
-//! An application joins a group on whatever interface its route points at; for a protected group
-//! that is the TUN device, or the protected interface when it was named. Encrypted packets arrive
-//! on the protected interface, decrypted ones on the TUN device, so whoever joined one needs both.
-//! This module watches the kernel's lists and keeps the two in step.
+//! An application joins a protected group on the TUN device, where the route points, or on a
+//! protected interface that it selects explicitly. Encrypted packets arrive on the protected
+//! interface and decrypted packets on the TUN device, so both need the membership. This module
+//! reads the kernel's membership lists and keeps the devices in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,13 +13,14 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-/// A rule that names no more groups than this has them joined at once, before any application.
+/// Maximum size of a rule's multicast range for its groups to be joined eagerly, before any
+/// application joins them.
 const JOINED_AT_ONCE: u128 = 16;
 
 /// One membership: group and interface index.
 type Membership = (IpAddr, u32);
 
-/// Keeps memberships on protected interfaces and the TUN device in step.
+/// Synchronizer of multicast memberships between the protected interfaces and the TUN device.
 pub struct MulticastMirror {
     devices: Vec<u32>,
     ranges: Vec<AddressRange>,
@@ -27,7 +28,7 @@ pub struct MulticastMirror {
 }
 
 impl MulticastMirror {
-    /// A mirror between the interfaces with these indices, for no group yet.
+    /// Creates a mirror between the given interface indices, initially with no protected groups.
     pub fn new(protected: &[u32], tun: u32) -> Self {
         let mut devices = protected.to_vec();
         devices.push(tun);
@@ -38,7 +39,7 @@ impl MulticastMirror {
         }
     }
 
-    /// Takes over which groups are protected.
+    /// Sets the protected multicast ranges from `plan`.
     pub fn set_policy(&mut self, plan: &TrafficPlan) {
         self.ranges = plan
             .protected()
@@ -47,7 +48,8 @@ impl MulticastMirror {
             .collect();
     }
 
-    /// Reads the kernel's memberships and joins or leaves so that both sides agree.
+    /// Reads the kernel's memberships, then joins or leaves groups so that all mirrored devices
+    /// match.
     pub fn update(&mut self) {
         if self.ranges.is_empty() && self.held.is_empty() {
             return;
@@ -98,7 +100,8 @@ impl MulticastMirror {
     }
 }
 
-/// Groups that never leave the link (224.0.0.0/24, ff01::/16, ff02::/16) are the kernel's business.
+/// Returns whether `group` never leaves the link (224.0.0.0/24, ff01::/16, ff02::/16). Such groups
+/// are not mirrored.
 fn is_link_scope(group: IpAddr) -> bool {
     match group {
         IpAddr::V4(group) => group.octets().starts_with(&[224, 0, 0]),
@@ -121,7 +124,7 @@ fn join(group: IpAddr, device: u32) -> std::io::Result<Socket> {
     }
 }
 
-/// Every membership of the network namespace, with its number of users.
+/// Returns every multicast membership in the network namespace, with its user count.
 fn kernel_memberships() -> Vec<(Membership, usize)> {
     let mut found = parse_igmp(&fs::read_to_string("/proc/net/igmp").unwrap_or_default());
     found.extend(parse_igmp6(
@@ -130,8 +133,8 @@ fn kernel_memberships() -> Vec<(Membership, usize)> {
     found
 }
 
-/// `/proc/net/igmp`: a line per interface, then an indented line per group with the address as
-/// hexadecimal in the machine's own byte order.
+/// Parses `/proc/net/igmp`. Each interface line is followed by an indented line per group, with the
+/// address in native-endian hexadecimal.
 fn parse_igmp(text: &str) -> Vec<(Membership, usize)> {
     let mut found = Vec::new();
     let mut device = None;
@@ -151,7 +154,8 @@ fn parse_igmp(text: &str) -> Vec<(Membership, usize)> {
     found
 }
 
-/// `/proc/net/igmp6`: index, device, address as 32 hexadecimal digits, users, and more.
+/// Parses `/proc/net/igmp6`. Each line starts with the interface index, device name, address (32
+/// hex digits) and user count.
 fn parse_igmp6(text: &str) -> Vec<(Membership, usize)> {
     text.lines()
         .filter_map(|line| {

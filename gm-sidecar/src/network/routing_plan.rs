@@ -1,10 +1,10 @@
-//! From policy to routing rules and routes: a pure function, so that it can be read and tested
+//! Converts the policy into routing rules and routes. The conversion is pure, so it can be tested
 //! without a kernel.
 //!
-//! Each entry of the merged list becomes a rule: what is to be encrypted is looked up in a table that leads into the TUN
-//! device, what stays clear in the main table. Rules go by preference, so the list's order is the kernel's order. Firewall
-//! rules catch whatever routing cannot tell apart. Rules in a row that look at nothing but the destination end up in a table
-//! (`destination_tables`).
+//! Each entry of the merged access list becomes a rule. Protected traffic uses a table that routes
+//! into the TUN device, and plaintext traffic uses the main table. Rule preferences preserve the
+//! list's order. The firewall handles traffic that routing cannot distinguish. `destination_tables`
+//! merges consecutive destination-only rules into tables.
 
 mod closed;
 mod forwarded_registrations;
@@ -25,13 +25,14 @@ use crate::guard::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_
 pub(super) const MAIN_TABLE: u32 = 254;
 pub(super) const LOCAL_TABLE: u32 = 255;
 
-/// Protocols whose first four octets are ports, as the kernel's routing rules understand them.
+/// Protocols whose ports routing rules can match: TCP, UDP, DCCP and SCTP.
 const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
 
-/// Rules that cutting networks may cost at most, all together: with too many there would be no routes at all.
+/// Maximum total number of extra rules from splitting prefixes. Exceeding the overall rule limit
+/// would prevent any routes from being installed.
 const MOST_PARTS: usize = 256;
 
-/// One routing rule; its place in the list is its preference.
+/// A policy routing rule. Its position in the list determines its preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     pub(super) family: Family,
@@ -43,8 +44,8 @@ pub(super) struct Rule {
     pub(super) source_ports: Option<(u16, u16)>,
     pub(super) destination_ports: Option<(u16, u16)>,
     pub(super) table: u32,
-    /// Instead of looking into a table: go on with the rule that is so many places further; 0 is this one, which does
-    /// nothing.
+    /// Number of rules to jump forward (`goto`) instead of looking up `table`. `Some(0)` is a `nop`
+    /// rule.
     pub(super) onward: Option<u32>,
 }
 
@@ -56,25 +57,25 @@ pub(super) struct Route {
     pub(super) preferred_source: Option<IpAddr>,
 }
 
-/// Where a route leads.
+/// Type and target of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RouteKind {
-    /// Into the TUN device.
+    /// Route into the TUN device.
     Tunnel,
-    /// Into the TUN device, as the kernel wants IPv6 multicast: in the local table.
+    /// IPv6 multicast route into the TUN device. The kernel requires it to be in the local table.
     TunnelMulticast,
-    /// To this host, although the address is another's: encrypted packets in transit.
+    /// Local delivery for another host's address, used to intercept ESP on a gateway.
     Local,
-    /// Nowhere: the rules that follow decide.
+    /// A `throw` route: the lookup continues with the next rule.
     NextRule,
-    /// Refused, while no route leads into the TUN device. It stays when the device goes with its process, so that what is
-    /// protected does not depend on firewall rules alone.
+    /// A `prohibit` route that applies when no route into the TUN device exists. It outlives the
+    /// process and the device, so protection does not depend on the firewall alone.
     Refused,
-    /// Where a route of the main table leads.
+    /// Route through a next hop copied from the main table.
     Via(NextHop),
 }
 
-/// The parts of a route that say how a packet leaves.
+/// Egress device, gateway and MTU of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct NextHop {
     pub(super) device: u32,
@@ -82,28 +83,29 @@ pub(super) struct NextHop {
     pub(super) mtu: Option<u32>,
 }
 
-/// What the kernel told about the host.
+/// Snapshot of the host's addresses and routing configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Host {
-    /// Our own addresses on protected interfaces, without link-local ones.
+    /// Local addresses on protected interfaces, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
-    /// All our other addresses.
+    /// Local addresses that are link-local or on unprotected interfaces.
     pub(super) other_addresses: Vec<IpAddr>,
-    /// Networks routed out of interfaces that are not protected, without default routes.
+    /// Networks routed through unprotected interfaces, excluding default routes.
     pub(super) elsewhere: Vec<IpNet>,
     /// Whether the main table has a route through a protected interface.
     pub(super) has_protected_route: bool,
-    /// Families for which the host forwards packets of others.
+    /// IP families for which the host forwards packets.
     pub(super) forwards: Vec<Family>,
-    /// Whether other programs have rules that come after ours and before the main table.
+    /// Whether third-party routing rules exist between ours and the main table's rule.
     pub(super) has_later_rules: bool,
-    /// What lies behind protected interfaces, and what elsewhere.
+    /// Map of which prefixes are routed through protected and unprotected interfaces.
     pub(super) ways: Ways,
-    /// The routes of the main table. Read only for a plan with a rule between members: a gateway may have very many.
+    /// Routes of the main table. Read only if the plan has a member-to-member rule, because a
+    /// gateway's table can be very large.
     pub(super) main_routes: Vec<Route>,
 }
 
-/// Names and numbers of our objects.
+/// The member's socket mark, routing table ID and device names.
 #[derive(Clone, Debug)]
 pub(super) struct Names {
     pub(super) mark: u32,
@@ -113,8 +115,9 @@ pub(super) struct Names {
 }
 
 impl Host {
-    /// A protected network, and what of it lies elsewhere: the table that leads into the device is looked into for packets
-    /// that no rule has sent there before.
+    /// Returns the tunnel table's routes for a protected `network`. Parts routed through
+    /// unprotected interfaces get `throw` routes, because some packets reach this table before any
+    /// rule has excluded those parts.
     fn parts(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self.elsewhere.iter().any(|other| other.contains(&network));
         let parts = self.ways.inside(network).skip(1);
@@ -132,33 +135,35 @@ impl Host {
 }
 
 impl Names {
-    /// The table for encrypted packets that come by.
+    /// Returns the ID of the table that intercepts ESP for hosts behind this gateway.
     pub(super) fn transit_table(&self) -> u32 {
         self.table.saturating_add(1)
     }
 
-    /// The table with a copy of the main table, for our own packets.
+    /// Returns the ID of the table that holds a copy of the main table for the member's own
+    /// packets.
     ///
-    /// A socket that sends to a member on the roster uses a route of the main table, and stores the TUN device's smaller MTU on it.
-    /// Encrypted packets must not share that route, or the two MTUs would shrink each other.
+    /// A socket that sends to a member on the roster uses a route in the main table, and caches the
+    /// TUN device's smaller MTU on that route. ESP packets must not share the route, or the inner
+    /// and outer MTUs would keep shrinking each other.
     fn own_table(&self) -> u32 {
         self.table.saturating_sub(1)
     }
 }
 
-/// Rules and routes wanted.
+/// Desired routing rules and routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoutingPlan {
     pub(super) rules: Vec<Rule>,
-    /// The same list for packets whose source is known, where that makes a difference.
+    /// Variant of `rules` for packets with a known source. Empty if the source makes no difference.
     pub(super) by_source: Vec<Rule>,
-    /// The mark of forwarded packets that NAT gives an address of this host.
+    /// Mark of forwarded packets that are source-NATed to an address of this host.
     pub(super) translated_mark: Option<u32>,
     pub(super) routes: Vec<Route>,
 }
 
 impl Rule {
-    /// One for every packet of this IP version.
+    /// Creates a rule that sends all packets of `family` to `table`.
     pub(super) fn new(family: Family, table: u32) -> Self {
         Self {
             family,
@@ -176,7 +181,8 @@ impl Rule {
 }
 
 impl Route {
-    /// What the kernel tells routes apart by.
+    /// Returns the key by which the kernel identifies the route: table, destination, and whether it
+    /// has the fallback metric.
     pub(super) fn place(&self) -> (u32, IpNet, bool) {
         let last_resort = self.kind == RouteKind::Refused;
         (self.table, self.destination, last_resort)
@@ -184,7 +190,7 @@ impl Route {
 }
 
 impl RoutingPlan {
-    /// Rules and routes for `plan` on `host`.
+    /// Builds the rules and routes for `plan` on `host`.
     pub(super) fn build(plan: &TrafficPlan, names: &Names, host: &Host) -> Self {
         let mut wanted = Self {
             translated_mark: (!host.forwards.is_empty()).then(|| translated_mark(names.mark)),
@@ -209,7 +215,7 @@ impl RoutingPlan {
             .routes
             .extend(copies.map(|route| Route { table, ..route }));
         closed::add_routes(&mut wanted, plan, names, host);
-        // Of several entries for a destination the first one counts.
+        // Keep only the first route for each destination.
         let mut known = HashSet::new();
         wanted.routes.retain(|route| known.insert(route.place()));
         wanted
@@ -233,8 +239,8 @@ impl RoutingPlan {
             for (network, kind) in host.parts(destination) {
                 add(names.table, network, kind);
             }
-            // The kernel keeps an ff00::/8 route per interface in the local table, which comes before
-            // every rule; a longer prefix next to it wins.
+            // The local table is consulted before all other rules and has an ff00::/8 route per
+            // interface. Override those routes with a longer prefix in the same table.
             if let IpNet::V6(network) = destination
                 && network.addr().is_multicast()
                 && network.prefix_len() > 8
@@ -245,7 +251,8 @@ impl RoutingPlan {
     }
 }
 
-/// The whole list of one IP version; `exactly` for packets whose source is known.
+/// Builds the rule list for one IP version. With `match_source`, builds the variant for packets
+/// with a known source.
 fn list(
     plan: &TrafficPlan,
     names: &Names,
@@ -261,7 +268,7 @@ fn list(
         });
     }
     rules.extend([
-        // Our own encrypted packets, and packets that left the device, go the ordinary way.
+        // Our own ESP packets, and decrypted packets from the TUN device, use the main table.
         Rule {
             mark: Some(names.mark),
             ..Rule::new(family, MAIN_TABLE)
@@ -271,7 +278,8 @@ fn list(
             ..Rule::new(family, MAIN_TABLE)
         },
     ]);
-    // Packets in transit are taken in, and these are for a key server behind this host.
+    // Forward registrations to key servers behind this host before the transit rules can intercept
+    // them.
     let registrations = forwarded_registrations::rules(plan, names, host);
     rules.extend(
         registrations
@@ -305,7 +313,8 @@ fn list(
     rules
 }
 
-/// Returns the selector whose addresses the routing rules compare. For a rule between members they compare a mark instead.
+/// Returns `selector` as routing rules match it. A member-to-member selector gets wildcard
+/// addresses, because its rules match the roster mark instead.
 fn routed(selector: &Selector) -> Selector {
     let mut routed = selector.clone();
     if selector.is_between_members() {
@@ -315,13 +324,13 @@ fn routed(selector: &Selector) -> Selector {
     routed
 }
 
-/// The rules of one entry, for packets from these networks.
+/// Returns the routing rules for one access list entry, for packets from `sources`.
 pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpNet>]) -> Vec<Rule> {
     let has_ports = selector
         .protocol
         .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
     let ports = |range: &std::ops::RangeInclusive<u16>| {
-        // The kernel takes no port 0 in a rule; no packet uses it.
+        // The kernel rejects port 0 in a rule. No packet uses that port, so clamp to 1.
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
@@ -339,11 +348,11 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
     rules
 }
 
-/// Source networks of an entry for routing rules; one `None` when the source must be left out, and nothing when no packet
-/// that this host routes can come from there.
+/// Returns the source prefixes for an entry's routing rules. A single `None` means any source. An
+/// empty list means that this host routes no packets from the entry's source.
 ///
-/// A socket that has not chosen its source address yet is looked up without one, and would miss
-/// a rule with a source. So the source is left out when it would be ours anyway, unless the rule is to fit `exactly`.
+/// An unbound socket is routed without a source address and would miss a rule that has one. The
+/// source is therefore omitted if it covers a local address, unless `match_source` is set.
 pub(super) fn sources(selector: &Selector, host: &Host, exactly: bool) -> Vec<Option<IpNet>> {
     let is_inside = |address: &IpAddr| selector.source.contains(*address);
     let ours = host.addresses.iter().any(is_inside);
@@ -359,8 +368,8 @@ pub(super) fn sources(selector: &Selector, host: &Host, exactly: bool) -> Vec<Op
     selector.source.networks().into_iter().map(Some).collect()
 }
 
-/// Whether packets come by, or are sent from another address of ours, that a rule without a source fits and its entry does
-/// not.
+/// Returns whether packets with a known source need their own rule list. They do if omitting an
+/// entry's source would wrongly match forwarded packets or packets from another local address.
 fn sources_differ(plan: &TrafficPlan, host: &Host, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound().any(|(_, selector)| {
@@ -376,7 +385,6 @@ fn sources_differ(plan: &TrafficPlan, host: &Host, family: Family) -> bool {
     })
 }
 
-/// Whether no packet from this address leaves the link.
 fn stays_here(address: IpAddr) -> bool {
     address.is_loopback() || is_link_local(address)
 }
@@ -388,8 +396,8 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// The networks `elsewhere` without those inside them that lie behind protected interfaces: the longer prefix decides
-/// where the main table sends a packet. One that would need too many rules for that stays whole.
+/// Removes more specific `protected` prefixes from the `unprotected` networks, mirroring the main
+/// table's longest-prefix match. A network is left whole if splitting it would need too many rules.
 pub(super) fn without_protected(elsewhere: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
     let mut room = MOST_PARTS;
     let cut = |network: &IpNet| {
@@ -405,7 +413,8 @@ pub(super) fn without_protected(elsewhere: &[IpNet], protected: &[IpNet]) -> Vec
     elsewhere.iter().flat_map(cut).collect()
 }
 
-/// What is left of `network` without the smaller networks among `others`.
+/// Returns the prefixes that remain after removing the more specific prefixes in `others` from
+/// `network`.
 fn parts(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
     let inside: Vec<IpNet> = others
         .iter()

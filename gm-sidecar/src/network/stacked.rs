@@ -1,13 +1,15 @@
-//! Finds interfaces whose IP traffic belongs to another interface: ports of a bridge or bond, and parents of a VLAN.
+//! Finds interfaces whose IP traffic belongs to another interface: ports of a bridge or bond, and
+//! parents of a VLAN.
 //!
-//! Firewall rules and routes see only the interface that has the addresses. Rules for the lower one would protect nothing.
+//! Firewall rules and routes see only the interface that has the addresses. Rules for the lower one
+//! would protect nothing.
 
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 
 use super::NetworkError;
 use super::link_attributes::{kind, name};
 
-/// A protected interface and the unprotected one that carries its IP traffic.
+/// A protected interface and the unprotected upper device that handles its IP traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stacked {
     pub lower: String,
@@ -20,8 +22,8 @@ impl From<Stacked> for NetworkError {
     }
 }
 
-/// Returns those of `interfaces` that are below an interface which is not among them. `addressed` holds the indices of the
-/// interfaces that have an address.
+/// Returns the protected `interfaces` whose topmost upper devices are all unprotected. `addressed`
+/// holds the indices of the interfaces that have an address.
 pub(super) fn find(
     links: &[LinkMessage],
     addressed: &[u32],
@@ -33,7 +35,7 @@ pub(super) fn find(
     let mut found = Vec::new();
     for lower in links.iter().filter(is_protected) {
         let (mut tops, mut next) = (Vec::new(), uppers(links, addressed, lower));
-        // The kernel allows no cycles.
+        // The loop terminates because the kernel allows no cycles between devices.
         while let Some(link) = next.pop() {
             match uppers(links, addressed, link) {
                 above if above.is_empty() => tops.push(link),
@@ -63,11 +65,12 @@ fn uppers<'a>(
             .attributes
             .contains(&LinkAttribute::Controller(other.header.index));
         let mut attributes = other.attributes.iter();
-        // The index of a parent in another network namespace says nothing about this one.
+        // Ignore a parent in another network namespace, where interface indices are unrelated to
+        // ours.
         let is_child = other.attributes.contains(&LinkAttribute::Link(index))
             && !attributes.any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
         match kind(other) {
-            // The members of a VRF keep their addresses.
+            // Interfaces in a VRF keep their own addresses.
             Some(InfoKind::Vrf) => false,
             Some(InfoKind::Vlan | InfoKind::MacVlan | InfoKind::IpVlan) => {
                 is_child && !addressed.contains(&index)

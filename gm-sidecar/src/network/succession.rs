@@ -1,11 +1,12 @@
-//! Routes from one process of a member to the next, without a moment in which there are none.
+//! Hands routing over from one member process to the next without a gap.
 
 use serde::{Deserialize, Serialize};
 
 use super::Network;
 use super::destination_tables::Turn;
 
-/// Which of the two places for rules, and for tables, are in use. Processes of different versions tell each other this.
+/// The rule preference range and table parity in use. The serialized form is exchanged between
+/// versions during a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Position {
@@ -21,7 +22,8 @@ impl Network {
         }
     }
 
-    /// Goes on where the process before stands: the first change takes the other places, and then removes what that one made.
+    /// Takes over routing from the previous process. The first update uses the other preference
+    /// range and tables, then removes the previous process's entries.
     pub fn succeed(&mut self, before: Position) {
         self.first_preference = before.first_preference;
         self.turn = if before.odd_tables {

@@ -1,16 +1,17 @@
-//! The few kernel switches below `/proc/sys/net` that matter here: only read. In a container the files cannot be
-//! written; what must be changed is changed over the routing socket.
+//! Reads network sysctls from `/proc/sys/net`. The files are read-only in a container, so changes
+//! are made over rtnetlink instead.
 
 use std::fs;
 
 use gm_core::ip::Family;
 
-/// A strict check of the reverse path (RFC 3704 §2.2) drops what routing would not send back the same way.
+/// Strict `rp_filter` mode (RFC 3704 §2.2): the route to a packet's source must use the ingress
+/// interface.
 const STRICT: i32 = 1;
-/// A loose one wants any way back.
+/// Loose `rp_filter` mode: any route to a packet's source is sufficient.
 pub(super) const LOOSE: i32 = 2;
 
-/// Whether the host forwards packets of `family` for others.
+/// Returns whether IP forwarding is enabled for `family`.
 pub(super) fn forwards(family: Family) -> bool {
     let path = match family {
         Family::V4 => "/proc/sys/net/ipv4/ip_forward",
@@ -19,13 +20,14 @@ pub(super) fn forwards(family: Family) -> bool {
     fs::read_to_string(path).is_ok_and(|text| text.trim() == "1")
 }
 
-/// Whether IPv6 is switched off on `device`, or the kernel has none: then it takes no IPv6 routes.
+/// Returns whether IPv6 is disabled on `device` or missing from the kernel. IPv6 routes cannot be
+/// added in either case.
 pub(super) fn lacks_ipv6(device: &str) -> bool {
     number(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6")) != Some(0)
 }
 
-/// What the reverse-path check of `device` is set to, if it is strict. The larger of the device's own number and the
-/// host's is in force.
+/// Returns the device's `rp_filter` value if the effective mode is strict. The effective mode is
+/// the maximum of the device's value and the `all` value.
 pub(super) fn strict_reverse_path_check(device: &str) -> Option<i32> {
     let read = |name: &str| number(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
     let own = read(device)?;

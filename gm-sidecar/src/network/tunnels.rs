@@ -1,8 +1,8 @@
-//! Tunnels of other features of this host.
+//! Detects other tunnel devices on this host.
 //!
-//! What they send leaves by a protected interface like everything else. A member that fails closed drops it until a key
-//! server has admitted the member, so it names them before that takes anybody by surprise. One that encrypts is no
-//! interface to protect: its packets would be encrypted twice.
+//! A fail-close member drops their traffic on protected interfaces until it has registered, so it
+//! warns about them at startup. A tunnel that encrypts cannot be a protected interface, because its
+//! packets would be encrypted twice.
 
 use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
@@ -10,13 +10,13 @@ use super::kernel::Kernel;
 use super::link_attributes::{kind, name};
 use super::{NetworkError, stacked};
 
-/// Devices that the kernel's modules put into every network namespace, whether anybody uses them or not.
+/// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
 const BY_THE_KERNEL: [&str; 9] = [
     "tunl0", "sit0", "gre0", "gretap0", "erspan0", "ip6tnl0", "ip6gre0", "ip_vti0", "ip6_vti0",
 ];
 
-/// Names and kinds of the tunnel devices here that are not `own`, such as `wg0 (wireguard)`. Needs a tokio runtime and
-/// changes nothing.
+/// Returns the name and type of each tunnel device other than `own`, such as `wg0 (wireguard)`.
+/// Read-only. Requires a tokio runtime.
 pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
     let links = Kernel::open()?.links().await?;
     let mut found: Vec<String> = links
@@ -33,13 +33,14 @@ pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
     Ok(found)
 }
 
-/// Checks that each interface exists and can be protected. Needs a tokio runtime and changes nothing.
-/// Errors: [`NetworkError::NoInterface`], [`NetworkError::Stacked`] or [`NetworkError::Encrypting`] for the first one that
-/// cannot; another error when the kernel does not respond.
+/// Checks that each interface exists and can be protected. Read-only. Requires a tokio runtime.
+/// Errors: Returns [`NetworkError::NoInterface`], [`NetworkError::Stacked`] or
+/// [`NetworkError::EncryptingTunnel`] for the first unsuitable interface, or another error if
+/// netlink fails.
 pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
     let kernel = Kernel::open()?;
     let links = kernel.links().await?;
-    // The firewall rules compare with the first name of an interface, and not with others that it may have.
+    // Match only primary interface names, because the firewall rules do not match altnames.
     let is_there = |wanted: &&String| links.iter().any(|link| name(link) == Some(wanted));
     if let Some(absent) = interfaces.iter().find(|wanted| !is_there(wanted)) {
         return Err(NetworkError::NoInterface(absent.clone()));
@@ -50,8 +51,8 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
     encrypting(&links, interfaces).map_or(Ok(()), Err)
 }
 
-/// Only kinds that surely encrypt. GRE, IPIP and VXLAN do not by themselves, and a TUN device may be anything: container
-/// networks are made of them, too.
+/// Returns an error if any of `interfaces` has a link type that always encrypts. GRE, IPIP and
+/// VXLAN do not encrypt, and TUN devices are also used for plain container networking.
 fn encrypting(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkError> {
     links.iter().find_map(|link| {
         let name = name(link).filter(|name| interfaces.iter().any(|other| other == name))?;
@@ -67,7 +68,8 @@ fn encrypting(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkErr
     })
 }
 
-/// The kind of a device that puts packets into other packets. A device of whose kind nothing is known is none.
+/// Returns the link type if the device is a tunnel. Devices of unknown type do not count as
+/// tunnels.
 fn tunnel(link: &LinkMessage) -> Option<&InfoKind> {
     let kind = kind(link)?;
     matches!(

@@ -1,21 +1,23 @@
-//! Where networks lie, as the main table says: behind protected interfaces, or elsewhere.
+//! Summarizes which prefixes the main table routes through protected and unprotected interfaces.
 //!
-//! A gateway may have the routes of the whole Internet, and nearly all of them lead the same way. So only those networks are
-//! kept at which the way changes.
+//! A gateway may have a full Internet table in which nearly all routes use the same interface. The
+//! summary therefore keeps only prefixes that are classified differently from their enclosing
+//! prefix.
 
 use ipnet::IpNet;
 
-/// A route of the main table.
+/// A main-table route, classified by its egress interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Way {
     pub(super) network: IpNet,
-    /// Of several routes to a network the one with the lowest is taken.
+    /// Route metric. Of several routes to one network, the lowest metric wins.
     pub(super) metric: u32,
-    /// Whether it leads out of an interface that is not protected.
+    /// Whether the route's egress interface is unprotected.
     pub(super) elsewhere: bool,
 }
 
-/// The networks at which the way changes, each before those inside it.
+/// Prefixes at which egress switches between protected and unprotected interfaces. Each prefix
+/// precedes its subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ways {
     turns: Vec<(IpNet, bool)>,
@@ -23,7 +25,7 @@ pub(super) struct Ways {
 
 impl Ways {
     pub(super) fn new(mut routes: Vec<Way>) -> Self {
-        // A network comes before those inside it.
+        // Sorting puts each prefix before its subnets.
         routes.sort_unstable_by_key(|way| (way.network, way.metric));
         routes.dedup_by_key(|way| way.network);
         let mut around: Vec<Way> = Vec::new();
@@ -43,7 +45,8 @@ impl Ways {
         Self { turns }
     }
 
-    /// `network` with whether it lies elsewhere, and then the networks inside it at which that changes.
+    /// Returns `network`, followed by its subnets whose egress differs. Each prefix is paired with
+    /// whether its egress interface is unprotected.
     pub(super) fn inside(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
         let around = |(other, _): &&(IpNet, bool)| other.contains(&network);
         let whole = self.turns.iter().rfind(around);

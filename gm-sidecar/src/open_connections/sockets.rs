@@ -16,7 +16,7 @@ use crate::netlink;
 /// The TCP sockets of a pod.
 #[derive(Default)]
 pub(crate) struct Sockets {
-    /// The connections with other hosts that can still carry data, as the pod sends their packets.
+    /// Established or half-closed connections to other hosts, with the pod as the source.
     pub(crate) open: BTreeSet<Connection>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,

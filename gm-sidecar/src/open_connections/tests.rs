@@ -1,4 +1,4 @@
-//! A client, a node and a server, each in a network namespace of its own.
+//! Tests with a client, a node and a server, each in its own network namespace.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use super::*;
 use crate::own_network::{in_own_network, ip};
 
-/// The addresses of one IP version: the prefixes of the client's and the server's network, their length, and the Service.
+/// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
 type Addresses = (&'static str, &'static str, &'static str, &'static str);
 
 struct Namespace(File);
@@ -121,7 +121,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         assert_eq!(adopting.join().expect("no panic").expect("adopted"), []);
     });
 
-    // The node neither tracks nor translates what is inside of encrypted packets.
+    // Simulate encryption, during which the node can neither track nor NAT the inner packets.
     node.enter();
     filter("encrypted", "prerouting", "notrack");
     (0..16).for_each(|_| exchange(&connections, 16 << 10));

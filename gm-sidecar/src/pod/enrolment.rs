@@ -1,4 +1,4 @@
-//! From names and places to a configuration, and from one configuration to the next.
+//! Enrols a pod's member with the operator and watches for configuration changes.
 
 use std::time::{Duration, Instant};
 
@@ -23,21 +23,23 @@ use crate::renewal::Renewal;
 use crate::runner::Update;
 use crate::tables::Tables;
 
-/// Pause after the first failure, and the longest.
+/// Retry delay after the first failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// While there is no configuration at all, the pod waits for us.
+/// Maximum retry delay before the first configuration. Kept short because the pod cannot start
+/// until then.
 const LONGEST_FIRST_PAUSE: Duration = Duration::from_secs(2);
-/// Least time from one request to the next, whatever is answered and by whom.
+/// Minimum interval between requests to the operator, regardless of the response.
 const LEAST_PERIOD: Duration = Duration::from_secs(1);
-/// A report that has changed is sent within this time.
+/// Maximum delay before a changed status report is sent to the operator.
 const WAIT: Duration = Duration::from_secs(60);
-/// How old a certificate must be before a refusal makes us ask for another one.
+/// Minimum age of a certificate before a key server's rejection triggers its renewal.
 const REFUSED_AGE: Duration = Duration::from_secs(60);
-/// How long a configuration waits for the feeds of its groups. It exceeds the time that the operator needs for a new leader.
+/// How long to wait for the groups' feeds before applying a configuration. Longer than the
+/// operator's leader election takes.
 const FEED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why there is no configuration this time. It is only told, and another attempt follows.
+/// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
 type Problem = Box<dyn std::error::Error + Send + Sync>;
 
 /// The member's side of enrolment.
@@ -49,16 +51,16 @@ pub(super) struct Enrolment {
     key: KeyPair,
     request: String,
     revision: String,
-    /// Where the groups of the present configuration began.
+    /// Origins of the configured groups, used to detect that a group was recreated.
     origins: Vec<GroupOrigin>,
     renew_at: Option<Instant>,
     enrolled_at: Instant,
-    /// The files of the present configuration.
+    /// Watcher for the credential files of the current configuration.
     files: Option<Renewal>,
 }
 
 impl Enrolment {
-    /// Makes the pod's key and asks nobody yet.
+    /// Generates the pod's private key and certificate request without contacting the operator.
     pub(super) fn new(
         surroundings: Surroundings,
         operator: Operator,
@@ -89,7 +91,7 @@ impl Enrolment {
         })
     }
 
-    /// The first configuration, as soon as there is one that can be used.
+    /// Enrols, retrying until the operator returns a usable configuration.
     pub(super) async fn first(&mut self) -> Result<Update, PodError> {
         state::write_key(
             &self.surroundings.state,
@@ -112,7 +114,7 @@ impl Enrolment {
         }
     }
 
-    /// Returns whether every group has sent its roster and Services in time.
+    /// Waits for every group's roster and Services. Returns `false` on timeout.
     async fn wait_for_feeds(&self) -> bool {
         let synchronized = self.subscriptions.synchronized();
         tokio::time::timeout(FEED_TIMEOUT, synchronized)
@@ -143,7 +145,8 @@ impl Enrolment {
         Ok(update)
     }
 
-    /// The configuration of an answer, with its files read.
+    /// Parses the configuration in `response`, loads its credentials and updates the feed
+    /// subscriptions.
     fn understand(&mut self, answer: &WatchAnswer) -> Result<Update, Problem> {
         let text = answer.configuration.to_string();
         let base = &self.surroundings.state;
@@ -163,7 +166,7 @@ impl Enrolment {
             .update(answer.feed.as_ref(), &self.operator);
         self.revision.clone_from(&answer.revision);
         let made_anew = self.made_anew(answer);
-        // Operators before the origins tell none.
+        // Older operators send no origins, so keep the known origins in that case.
         if !answer.origins.is_empty() {
             self.origins.clone_from(&answer.origins);
         }
@@ -174,7 +177,8 @@ impl Enrolment {
         })
     }
 
-    /// Numbers of our groups that were deleted and made again, as an answer tells.
+    /// Returns the IDs of the groups whose origin in `response` has changed, meaning that they were
+    /// deleted and recreated.
     fn made_anew(&self, answer: &WatchAnswer) -> Vec<u32> {
         let differs = |now: &&GroupOrigin| {
             let mut known = self.origins.iter();
@@ -184,7 +188,8 @@ impl Enrolment {
         again.map(|group| group.group_id).collect()
     }
 
-    /// Hands every later configuration on, for ever.
+    /// Sends each new configuration to `updates` and renews certificates when due. Runs until the
+    /// channel closes.
     pub(super) async fn follow(mut self, updates: mpsc::Sender<Update>) {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -221,14 +226,15 @@ impl Enrolment {
         }
     }
 
-    /// The present configuration with what its files hold now, if that is something else. Users replace pre-shared keys in
-    /// a Secret, of which the operator tells members nothing.
+    /// Returns the current configuration with reloaded credentials if their files changed. The
+    /// operator does not notify members when a user replaces a pre-shared key in a Secret.
     fn replaced(&mut self) -> Option<Update> {
         self.files.as_mut().and_then(Renewal::renewed)
     }
 
     async fn wait(&mut self) -> Result<Option<Update>, Problem> {
-        // A sidecar also looks for a new pre-shared key after each request.
+        // A sidecar uses shorter polls, because it checks for a new pre-shared key after each
+        // request.
         let longest = match self.surroundings.on_node {
             Some(_) => Duration::from_secs(MOST_WAIT_SECONDS.into()),
             None => WAIT,
@@ -257,7 +263,7 @@ impl Enrolment {
         let Some(answer) = answer else {
             return Ok(None);
         };
-        // A group that was made again may have other authorities.
+        // Enrol again for a new group, and for a recreated group, which may have different CAs.
         if self.lacks_certificate(&answer) || !self.made_anew(&answer).is_empty() {
             return self.enrol().await.map(Some);
         }
@@ -266,7 +272,8 @@ impl Enrolment {
         Ok(Some(update))
     }
 
-    /// Whether the member has no certificate yet for a group of a configuration: one that chose the pod after its start.
+    /// Returns whether the configuration has a group for which the member has no certificate. This
+    /// happens when a group selects an already running pod.
     fn lacks_certificate(&self, answer: &WatchAnswer) -> bool {
         let groups = answer.configuration["groups"].as_array();
         let files = groups.into_iter().flatten().filter_map(|group| {
@@ -283,7 +290,8 @@ impl Enrolment {
             group_id: group.group_id,
             registered: group.registered && report.ready,
             reason: group.reason.clone().unwrap_or_default(),
-            // One that was registered once holds back what its group protects.
+            // A member that has registered with a group at least once never sends that group's
+            // traffic in plaintext.
             exposed: report.guard.exposed && group.key_server.is_none(),
         });
         MemberReport {
@@ -296,7 +304,8 @@ impl Enrolment {
     }
 }
 
-/// Whether a new certificate may help: the key servers refuse the one we have, also while we hold keys.
+/// Returns whether to renew the certificate because the key servers reject it. Applies even while
+/// the member still has valid keys.
 fn renewal_helps(report: &Report, age: Duration) -> bool {
     let refused = Some(FailureKind::AuthenticationFailed.label());
     let mut groups = report.groups.iter();

@@ -1,4 +1,5 @@
-//! A pod's subscriptions to the feeds of its groups. A sidecar connects to the operator, and a member on a node to its agent.
+//! A pod's subscriptions to the feeds of its groups. A sidecar connects to the operator, and a
+//! member on a node to its agent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,16 +18,18 @@ use super::OnNode;
 use super::operator::Operator;
 use crate::tables::Tables;
 
-/// The pause before the first attempt to connect again, and the longest pause.
+/// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The socket on which the agent of a node relays the feeds. A member starts with a line that names the group.
+/// Returns the path of the socket on which the node agent relays the feeds. A member first sends a
+/// line with the group name.
 pub(crate) fn agent_socket() -> PathBuf {
     PathBuf::from(crate::NODE_DIRECTORY).join("feed.sock")
 }
 
-/// Calls `follow` again whenever it ends, and logs each new kind of error.
+/// Calls `follow` in a loop with exponential backoff. Logs an error only if it differs from the
+/// previous error.
 pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
     group: &str,
     mut follow: impl FnMut() -> F,
@@ -55,7 +58,7 @@ pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
     }
 }
 
-/// The running subscriptions. Dropping this ends them.
+/// The running feed subscriptions, which are cancelled on drop.
 pub(super) struct Subscriptions {
     tables: Tables,
     on_node: Option<OnNode>,
@@ -73,7 +76,7 @@ impl Subscriptions {
         }
     }
 
-    /// Starts and ends subscriptions to match `settings`.
+    /// Starts and cancels subscriptions to match `settings`.
     pub(super) fn update(&mut self, settings: Option<&Settings>, operator: &Operator) {
         self.tables.follow(settings.cloned());
         let mut old = std::mem::take(&mut self.running);
@@ -157,13 +160,14 @@ impl Subscription {
                 Ok(())
             },
         );
-        // Acknowledgements count for a pod once it has joined, so it joins only when the kernel follows this stream.
+        // The operator relies on a pod's acknowledgements once it has joined. Join only after
+        // updates from this stream are being applied to the kernel.
         let join = async {
             acknowledged.notified().await;
             self.tables.started().await;
             let confirmed = self.tables.is_confirmed(group_id);
             send(&Request::Join(Join { confirmed, ..join }))?;
-            // A report from before the join was ignored.
+            // Resend the report, because reports sent before the join were ignored.
             *lock(&last_report) = None;
             loop {
                 send_report()?;

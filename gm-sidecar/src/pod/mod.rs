@@ -1,8 +1,10 @@
-//! The member in a pod: it is told nothing but names and places, and gets everything else from the operator.
+//! Runs a member for a pod. The environment provides only names and paths, and the operator
+//! provides everything else.
 //!
-//! Firewall rules come first, as everywhere. Then the member makes a key, proves with its pod's token which pod it is, and
-//! receives certificates and its configuration. From then on it waits for the next configuration at an open request, and
-//! renews its certificates in time. When the operator is away it goes on with what it has.
+//! The member first installs its firewall rules. It then generates a key, authenticates with the
+//! pod's token, and receives its certificates and configuration. After that it long-polls for
+//! configuration changes and renews its certificates before they expire. While the operator is
+//! unavailable, the member keeps its current configuration.
 
 mod enrolment;
 pub(crate) mod feed;
@@ -37,49 +39,51 @@ use enrolment::Enrolment;
 use operator::Operator;
 pub use trust::Trust;
 
-/// The environment variable that a node agent sets for [`Surroundings::was_running`].
+/// Environment variable through which the node agent sets [`PodEnvironment::was_running`].
 pub(crate) const WAS_RUNNING: &str = "GETVPN_POD_WAS_RUNNING";
 
-/// A running pod that joins stays open for at most this long while it gets keys, so that its clients lose no request.
+/// Maximum time that an already running pod may use plaintext while it obtains keys, so that
+/// joining a group drops no requests.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same at the first step of a migration, where the pod would send unencrypted with keys too.
+/// Replacement for `JOIN_TIMEOUT` in the first step of a migration, in which the pod sends
+/// plaintext even with keys.
 const MIGRATION_JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// What a pod tells its member.
+/// Settings that a pod's member reads from its environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Surroundings {
     pub name: String,
     pub namespace: String,
     pub interfaces: Vec<String>,
-    /// What holds until there is a policy.
+    /// Behaviour until the member has received a policy.
     pub failure_mode: FailureMode,
-    /// How it knows the operator.
+    /// Pinned name and CAs for authenticating the operator.
     pub operator: Trust,
-    /// Directory with token, authorities and place of the enrolment endpoint.
+    /// Directory with the token, the CA bundle and the address of the enrolment endpoint.
     pub enrolment: PathBuf,
-    /// Directory for key, certificates and control socket.
+    /// Directory for the private key, the certificates and the control socket.
     pub state: PathBuf,
-    /// What the agent of a node tells of the pod when the member runs there; nothing in a sidecar.
+    /// Pod details from the node agent if the member runs on the node. `None` in a sidecar.
     pub on_node: Option<OnNode>,
     /// Whether the pod ran unencrypted before it became a member.
     pub was_running: bool,
 }
 
-/// What the API server does not say of a pod whose member runs on its node.
+/// Identity and addresses of a pod whose member is run by the node agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OnNode {
     pub pod: PodName,
-    /// Separated by commas.
+    /// The pod's IP addresses, separated by commas.
     pub addresses: String,
 }
 
-/// What keeps a member from running in a pod.
+/// Error running a member for a pod.
 #[derive(Debug, thiserror::Error)]
 pub enum PodError {
     #[error("the environment variable {0}: {1}; the getvpn injector sets it")]
     Environment(&'static str, String),
-    /// A file of the enrolment directory, or the state directory.
+    /// A file in the enrolment or state directory is inaccessible or invalid.
     #[error("{}: {cause}", path.display())]
     File { path: PathBuf, cause: String },
     #[error(transparent)]
@@ -104,7 +108,7 @@ impl Surroundings {
         Self::new(|name| std::env::var(name).ok())
     }
 
-    /// As `environment` gives variables by their names.
+    /// Reads the settings through `environment`, which looks up a variable by name.
     fn new(environment: impl Fn(&'static str) -> Option<String>) -> Result<Self, PodError> {
         let stated = |name| environment(name).filter(|value| !value.is_empty());
         let variable =
@@ -113,7 +117,7 @@ impl Surroundings {
             .split(',')
             .map(str::to_owned)
             .collect();
-        // They become text of the firewall rules.
+        // Validate the interface names, because they are interpolated into nftables rules.
         if let Some(name) = interfaces
             .iter()
             .find(|it| check_interface("", it).is_err())
@@ -159,14 +163,15 @@ impl Surroundings {
         self.state.join(place::CONTROL_SOCKET_FILE)
     }
 
-    /// Whether the pod's member of the agent before ours still runs.
+    /// Returns whether the previous node agent's member for this pod is still running.
     fn has_predecessor(&self) -> bool {
         self.on_node.is_some() && client::listener(&self.control_socket()).is_some()
     }
 }
 
-/// Puts the firewall rules of a pod whose policy is not known in force. Needs a tokio runtime.
-/// Errors: [`PodError`]; the pod is closed all the same, if it is to be.
+/// Installs the pod's firewall rules for the time before a policy is known. Requires a tokio
+/// runtime. Errors: Returns a [`PodError`]. A fail-close pod's traffic is still blocked in that
+/// case.
 pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), PodError> {
     let endpoint = endpoint(&surroundings.enrolment);
     let guard = Guard {
@@ -180,14 +185,17 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
         confined: surroundings.on_node.as_ref().map(|_| BTreeSet::new()),
         host_translates: false,
     };
-    // A member that restarts must not open the pod again.
+    // Allow plaintext only on the first start. A restarted member finds its rules installed and
+    // must stay closed.
     let is_joining = surroundings.was_running && matches!(guard.is_in_force(), Ok(false));
     let closed = surroundings.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::before_registration(closed, Vec::new());
-    // The rules of a predecessor hold, and it carries packets by them until we do.
+    // During a handover, keep the previous process's rules, because it handles packets until this
+    // process takes over.
     if !surroundings.has_predecessor() {
         runner::close_with(&guard, &plan).await?;
-        // It would refuse the operator's answers, too, where the kernel checks the way back.
+        // Remove stale routes, which would make reverse-path filtering drop the operator's
+        // responses.
         let left_behind = remove_left_behind(&NetworkConfig::default()).await;
         left_behind.map_err(RunError::from)?;
     }
@@ -198,8 +206,9 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
     Ok((guard, plan))
 }
 
-/// Enrols and runs behind `guard`, which holds the rules of `plan`, until shutdown; what is left to do when a successor has come.
-/// Errors: [`PodError`]; the firewall rules stay in force.
+/// Enrols and runs the member until shutdown. `firewall` must have the rules for `plan` installed.
+/// Returns the pending handover if a successor process connected. Errors: On a [`PodError`], the
+/// firewall rules stay active.
 pub async fn run(
     surroundings: Surroundings,
     (mut guard, mut plan): (Guard, TrafficPlan),
@@ -270,7 +279,7 @@ pub async fn run(
     Ok(result?)
 }
 
-/// Where the enrolment endpoint is.
+/// Reads the address of the enrolment endpoint from `directory`.
 fn endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(place::ENDPOINT_FILE);
     let text = std::fs::read_to_string(&path).map_err(|error| PodError::file(&path, error))?;

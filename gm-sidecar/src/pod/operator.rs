@@ -1,4 +1,4 @@
-//! Requests to the operator's enrolment endpoint.
+//! Client for the operator's enrolment endpoint.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -32,36 +32,39 @@ use super::OnNode;
 use super::trust::Trust;
 use crate::network;
 
-/// How long connection and handshake may take.
+/// Timeout for the TCP connection and the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(5);
-/// How long an answer may take beyond what was asked for.
+/// Timeout for a response, in addition to the requested long-poll duration.
 const ANSWER: Duration = Duration::from_secs(15);
-/// A request can wait for minutes. After this time, the kernel checks whether the operator's node is still there.
+/// Idle time before TCP keepalive probes start. The probes detect a dead operator node during long
+/// polls, which can last minutes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Largest answer.
+/// Maximum size of a response body.
 const LARGEST: usize = 4 << 20;
-/// How many connections a subscriber opens in a row to reach the leader, which is one of the replicas behind the address.
+/// Maximum number of consecutive connections to try in order to reach the leader among the
+/// operator's replicas.
 const LEADER_ATTEMPTS: usize = 12;
 
-/// The endpoint. Its files are read for every request: the kubelet renews the token, the operator its authority.
+/// Client for the enrolment endpoint. Rereads its files for every request, because the kubelet
+/// rotates the token and the operator rotates its CA.
 #[derive(Clone)]
 pub struct Operator {
     directory: PathBuf,
     mark: u32,
     trust: Arc<Mutex<Trust>>,
-    /// For which pod the agent of its node asks.
+    /// Pod on whose behalf requests are made with the node agent's token.
     on_node: Option<OnNode>,
-    /// Where it was looked for last.
+    /// Endpoint address of the last connection attempt.
     place: watch::Sender<Option<SocketAddr>>,
 }
 
-/// Why there is no answer.
+/// Error from a request to the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum Unanswered {
-    /// Not now; trying again may help.
+    /// The request failed without a valid response. A retry may succeed.
     #[error("the operator does not answer: {0}")]
     Unreachable(String),
-    /// Not yet; the operator says why.
+    /// The operator returned 503 Service Unavailable with this message.
     #[error("{0}")]
     NotReady(String),
     #[error("the operator refuses: {reason}: {message}")]
@@ -88,24 +91,26 @@ impl Operator {
         Self::new(directory, 0, Trust::default())
     }
 
-    /// Asks with the token of a node's agent, for a pod of that node.
+    /// Makes requests on behalf of a pod, authenticated with the token of its node's agent.
     pub fn on_node(self, on_node: Option<OnNode>) -> Self {
         Self { on_node, ..self }
     }
 
-    /// Takes over which authorities the endpoint says it has. Says whether that is news.
+    /// Updates the pinned CA fingerprints to those that the operator reported. Returns whether they
+    /// changed.
     pub(super) fn follow(&self, authorities: &[String]) -> bool {
         lock(&self.trust).follow(authorities)
     }
 
-    /// Where the endpoint was looked for last; nothing before the first request. It changes when the operator is installed
-    /// again, and the firewall rules must follow: they let in answers from one address alone.
+    /// Subscribes to the endpoint's address, which is `None` before the first request. Reinstalling
+    /// the operator changes the address. The firewall must then be updated, because it accepts
+    /// responses from only one address.
     pub(super) fn place(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.place.subscribe()
     }
 
-    /// Posts `body`; nothing when the answer is that there is nothing new. `wait` is how long the operator was asked to
-    /// wait.
+    /// Posts `body` as JSON. Returns `None` for 204 No Content. `wait` is the long-poll duration
+    /// requested from the operator.
     pub async fn post<A: DeserializeOwned>(
         &self,
         path: &str,
@@ -154,7 +159,7 @@ impl Operator {
                 }
                 let body = read_body(response).await?;
                 let refusal = serde_json::from_slice::<Refusal>(&body);
-                // A replica of an earlier release does not know the route.
+                // Also retry on 404, which a replica of an older release returns for this route.
                 if status != StatusCode::NOT_FOUND
                     && !refusal.is_ok_and(|it| it.reason == feed::NOT_LEADER)
                 {
@@ -187,7 +192,7 @@ impl Operator {
             .header(header::AUTHORIZATION, authorization)
             .body(Full::new(Bytes::from(body)))
             .map_err(failed)?;
-        // The task ends with the response, and its error shows as an error of the request.
+        // The connection task exits after the response. Its errors surface through `send_request`.
         tokio::spawn(connection.with_upgrades());
         sender.send_request(request).await.map_err(failed)
     }
@@ -240,14 +245,14 @@ async fn read_body(response: Response<Incoming>) -> Result<Bytes, Unanswered> {
     Ok(body.map_err(failed)?.to_bytes())
 }
 
-/// A socket whose packets pass the firewall rules, by its mark.
+/// Opens a TCP socket with `mark` set, so that its packets pass the firewall.
 fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     let socket = Socket::new(
         Domain::for_address(remote),
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
-    // Every socket has 0 from the start, and no right to say so.
+    // Skip mark 0: it is the default, and setting it explicitly would require privileges.
     if mark != 0 {
         socket.set_mark(mark)?;
     }
@@ -261,7 +266,8 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
-/// Believes who has a certificate of one of the authorities in `listed`, in PEM, as far as `trust` covers them.
+/// Builds a TLS client configuration that trusts the CAs in the PEM `ca_bundle` that match the pins
+/// in `trust`.
 fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
     let mut roots = pem::certificates(listed.as_bytes(), place::TRUST_FILE)?;
     roots.retain(|certificate| trust.covers(certificate));
@@ -316,7 +322,7 @@ mod tests {
         for endpoint in ["127.0.0.1:1", "127.0.0.2:1"] {
             std::fs::write(directory.path().join(place::ENDPOINT_FILE), endpoint).expect("written");
             for first in [true, false] {
-                // There is no name and no authority: nobody is asked yet.
+                // The server name and CA files are missing, so no connection is attempted.
                 operator.connect().await.expect_err("files are missing");
                 assert_eq!(place.has_changed().ok(), Some(first), "{endpoint}");
                 assert_eq!(*place.borrow_and_update(), endpoint.parse().ok());

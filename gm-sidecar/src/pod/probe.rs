@@ -1,27 +1,28 @@
-//! Answers the kubelet's probes by asking the running member.
+//! Implements kubelet probes by querying the member's control socket.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::control::client;
 
-/// How long the startup probe waits. One probe that waits is cheaper than several that fail, and leaves no warning Event.
+/// How long the startup probe waits. One probe that waits is cheaper than several that fail, and
+/// leaves no warning Event.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is probed.
+/// Kind of kubelet probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Probe {
-    /// Keys, receive path and firewall rules are in place: other containers may start. Waits up to four seconds
+    /// Keys, receive path and firewall rules are in place: other containers may start. Waits up to
+    /// four seconds
     Startup,
-    /// The same, without waiting
+    /// Like `startup`, but without waiting
     Ready,
-    /// The member answers
+    /// The member responds on its control socket
     Live,
 }
 
-/// Asks the member at `socket`.
-/// Errors: What is missing, in one line.
+/// Runs `probe` against the member at `socket`. Errors: Returns a one-line reason for the failure.
 pub fn ask(probe: Probe, socket: &Path) -> Result<(), String> {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {

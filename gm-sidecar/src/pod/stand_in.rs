@@ -1,4 +1,4 @@
-//! An enrolment endpoint for tests, on loopback, with the files by which members find it.
+//! Mock enrolment endpoint on loopback, with the files that members need to connect to it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// Serves `router` as `operator.test`, under an authority of its own, and writes the files into `directory`. Answers the
-/// fingerprint of the authority.
+/// Serves `router` as `operator.test` with a new CA and writes the enrolment files to `directory`.
+/// Returns the CA's fingerprint.
 pub(super) async fn start(directory: &Path, router: Router) -> String {
     let authority_key = KeyPair::generate().expect("a key");
     let mut authority = CertificateParams::default();

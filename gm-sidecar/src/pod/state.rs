@@ -1,4 +1,5 @@
-//! The directory in memory that holds the member's key, certificates and nothing else that is secret.
+//! The in-memory state directory. It holds the member's private key and certificates, and no other
+//! secrets.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,10 +12,10 @@ use crds::pod as place;
 use super::PodError;
 use crate::private_directory;
 
-/// File with fingerprints of the operator's authorities, as it said itself: one a line.
+/// File with the CA fingerprints that the operator last reported, one per line.
 pub(super) const AUTHORITIES_FILE: &str = "operator-authorities";
 
-/// Writes which authorities the operator says it has.
+/// Saves the CA fingerprints that the operator reported.
 pub(super) fn write_authorities(directory: &Path, fingerprints: &[String]) -> Result<(), PodError> {
     replace(&directory.join(AUTHORITIES_FILE), &fingerprints.join("\n"))
 }
@@ -29,7 +30,8 @@ pub(super) fn write_certificates(
 ) -> Result<(), PodError> {
     for certificate in certificates {
         let group = directory.join(&certificate.group);
-        // Names come from the API server, which lets no path through; this is for the case that it does.
+        // Defence in depth against path traversal. The API server already rejects names that
+        // contain a path.
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
             return Err(PodError::file(&group, "is no name of a group"));
         }
@@ -40,7 +42,7 @@ pub(super) fn write_certificates(
     Ok(())
 }
 
-/// Readers see the old file or the new one, never a part.
+/// Replaces the file atomically, so that readers never see partial content.
 fn replace(path: &Path, text: &str) -> Result<(), PodError> {
     let new = path.with_extension("new");
     let written = fs::OpenOptions::new()

@@ -1,4 +1,4 @@
-//! Where the members that two agents of a node run for one pod meet.
+//! Handover socket between the members that an old and a new node agent run for the same pod.
 
 use runtime::shutdown::Trigger;
 use tokio::net::UnixListener;
@@ -8,11 +8,11 @@ use super::{PodError, Surroundings};
 use crate::config::Config;
 use crate::runner::{Inheritance, RunOptions};
 
-/// File in the state directory, which is for its owner alone.
+/// Name of the handover socket in the state directory, which only its owner can access.
 const SOCKET_FILE: &str = "successor.sock";
 
-/// Asks the predecessor for what it has, if there is one, and listens for the successor, whose coming fires `end`. Needs a tokio
-/// runtime.
+/// Requests the previous process's state, if that process is running, and listens for a successor.
+/// A successor's connection fires `shutdown`. Requires a tokio runtime.
 pub(super) fn arrange(
     surroundings: &Surroundings,
     config: &Config,

@@ -1,7 +1,9 @@
-//! Whom the member believes to be the operator, and what it keeps to whatever it is told.
+//! Pins the operator's identity, and the protection settings that no later configuration may
+//! weaken.
 //!
-//! What the webhook wrote into the container cannot be changed while the pod lives. The files beside the token come from a
-//! ConfigMap, which many accounts may edit.
+//! The pins come from environment variables that the webhook injected, which are immutable for the
+//! pod's lifetime. The files next to the token are less trusted, because they come from a ConfigMap
+//! that many accounts may edit.
 
 use std::path::Path;
 
@@ -10,18 +12,20 @@ use crds::pod as place;
 use super::PodError;
 use crate::config::{Config, FailureMode};
 
-/// How the member knows the operator.
+/// Pinned server name and CA fingerprints for authenticating the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// Name in its certificate; that of [`place::SERVER_NAME_FILE`] when absent.
+    /// Expected name in the operator's certificate. If `None`, the name is read from
+    /// [`place::SERVER_NAME_FILE`].
     pub name: Option<String>,
-    /// Fingerprints of the authorities that may have issued it; when there are none, all in [`place::TRUST_FILE`] may.
+    /// Fingerprints of the CAs that may issue the operator's certificate. If empty, all CAs in
+    /// [`place::TRUST_FILE`] are trusted.
     pub authorities: Vec<String>,
 }
 
 impl Trust {
-    /// From the values of [`place::OPERATOR_NAME`] and [`place::OPERATOR_AUTHORITIES`]. A container of an earlier version, or of
-    /// a manifest of your own, has neither.
+    /// Parses the values of [`place::OPERATOR_NAME`] and [`place::OPERATOR_AUTHORITIES`].
+    /// Containers from older versions or custom manifests set neither.
     pub(super) fn new(name: Option<String>, authorities: Option<&str>) -> Result<Self, PodError> {
         let listed = authorities.into_iter().flat_map(|all| all.split(','));
         let authorities: Vec<String> = listed.map(str::to_owned).collect();
@@ -34,7 +38,8 @@ impl Trust {
         }
     }
 
-    /// Whether a certificate, in DER, is one of an authority that may have issued the operator's.
+    /// Returns whether the DER-encoded CA certificate is trusted to issue the operator's
+    /// certificate.
     pub(super) fn covers(&self, authority: &[u8]) -> bool {
         self.authorities.is_empty()
             || self
@@ -42,8 +47,8 @@ impl Trust {
                 .contains(&runtime::tls::fingerprint(authority))
     }
 
-    /// Takes over what the operator itself said, once it was believed: authorities change. Says whether that is news. Who
-    /// believed everybody goes on to do so.
+    /// Replaces the pins with the fingerprints from an authenticated operator, to follow CA
+    /// rotation. Returns whether the pins changed. A member without pins stays unpinned.
     pub(super) fn follow(&mut self, authorities: &[String]) -> bool {
         let usable = !authorities.is_empty() && authorities.iter().all(|it| is_fingerprint(it));
         let news = usable && !self.authorities.is_empty() && self.authorities != authorities;
@@ -59,7 +64,7 @@ fn is_fingerprint(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(digit)
 }
 
-/// What was taken over before this start, if anything.
+/// Loads the CA fingerprints that a previous run saved, if any.
 pub(super) fn remembered(state: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(state.join(super::state::AUTHORITIES_FILE));
     text.unwrap_or_default()
@@ -68,8 +73,8 @@ pub(super) fn remembered(state: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Makes `config` no more open than the container's environment is: what that protects stays protected, and what it holds back
-/// before there are keys is held back.
+/// Prevents `config` from weakening the protection set in the container's environment. Protected
+/// `interfaces` stay protected, and a fail-close pod stays fail-close.
 pub(super) fn keep_closed(config: &mut Config, interfaces: &[String], mode: FailureMode) {
     if mode == FailureMode::FailClosed && config.failure_mode == FailureMode::FailOpen {
         tracing::warn!(

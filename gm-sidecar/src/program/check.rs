@@ -1,5 +1,5 @@
-//! What `gm-sidecar check` says beyond the file itself: what is unwise, and what would keep `run` from starting on this
-//! machine. It reads and changes nothing, not even for a moment.
+//! Additional checks of `gm-sidecar check`: risky settings, and conditions that would stop `run`
+//! from starting on this host. All checks are strictly read-only.
 
 use std::fs::OpenOptions;
 use std::net::SocketAddr;
@@ -13,15 +13,15 @@ use crate::control::client;
 use crate::network::{NetworkError, check_interfaces};
 use crate::{credentials, privileges};
 
-/// Device that makes TUN interfaces.
+/// Device node for creating TUN interfaces.
 const TUN_DEVICE: &str = "/dev/net/tun";
-/// Port of encrypted packets, and of registrations through address translation.
+/// UDP port for ESP and for registration with NAT traversal.
 const ESP_PORT: u16 = 4500;
-/// State of a TCP socket that listens, in `/proc/net/tcp`.
+/// Value of the `LISTEN` state in `/proc/net/tcp`.
 const LISTENS: &str = "0A";
 
-/// Validates the keys and certificates. Returns warnings, one sentence each.
-/// Errors: The first fault, with its remedy.
+/// Validates the keys and certificates and returns one-sentence warnings. Errors: Returns the first
+/// error, with its remedy.
 pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
     let groups = credentials::group_settings(config).map_err(|error| error.to_string())?;
     let mut doubts = Vec::new();
@@ -58,7 +58,7 @@ pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
     }
 }
 
-/// Warnings about a configuration that can be used, one sentence each.
+/// Returns one-sentence warnings about a valid configuration.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut found: Vec<String> = secrets(config)
         .iter()
@@ -73,7 +73,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     found
 }
 
-/// What keeps `run` from starting here, one sentence each.
+/// Returns one sentence for each condition that would stop `run` from starting on this host.
 pub(super) fn obstacles(config: &Config) -> Vec<String> {
     let mut found = Vec::new();
     if !privileges::can_administer_network() {
@@ -87,7 +87,7 @@ pub(super) fn obstacles(config: &Config) -> Vec<String> {
     if !on_path("nft") {
         found.push("the program `nft` is missing; install the package nftables".to_owned());
     }
-    // The ports of a member that runs are its own.
+    // Skip the port check if the member is running, because the member itself holds the ports.
     if client::listener(&config.control_socket()).is_none() {
         found.extend(taken_ports(config, |table| {
             std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default()
@@ -96,7 +96,7 @@ pub(super) fn obstacles(config: &Config) -> Vec<String> {
     found
 }
 
-/// Files that nobody else should read.
+/// Returns the paths of the private key and pre-shared key files.
 fn secrets(config: &Config) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = config
         .groups
@@ -119,7 +119,8 @@ fn on_path(program: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-/// Ports that the member needs and another program has, by the kernel's tables of sockets.
+/// Returns a message for each required port that another process uses. `table` reads a socket table
+/// from `/proc/net`.
 fn taken_ports(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
     let taken = |names: [&str; 2], port: u16, state: Option<&str>| {
         names.iter().any(|name| has_port(&table(name), port, state))
@@ -147,7 +148,8 @@ fn metrics_taken(listen: SocketAddr) -> String {
     format!("metrics.listen: another program may have {listen}; look with `ss -ltnp` which it is")
 }
 
-/// Whether a line of the table has this local port: `0: 00000000:0350 00000000:0000 07 ...`.
+/// Returns whether a `/proc/net` socket table has an entry with this local port and, if given,
+/// state. Lines look like `0: 00000000:0350 00000000:0000 07 ...`.
 fn has_port(table: &str, port: u16, state: Option<&str>) -> bool {
     table.lines().skip(1).any(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
@@ -201,7 +203,7 @@ groups:
 
     #[test]
     fn ports_that_others_have_are_read_from_the_kernels_tables() {
-        // As `cat /proc/net/udp` and `cat /proc/net/tcp` show them.
+        // Header line of `/proc/net/udp` and `/proc/net/tcp`.
         let head =
             "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n";
         let taken = |udp: &str, tcp: &str| {
@@ -222,7 +224,7 @@ groups:
         let listens =
             "   0: 0100007F:24E6 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0\n";
         assert!(taken("", listens).contains("127.0.0.1:9446"));
-        // A connection to somebody's port of this number takes nothing away.
+        // An established connection on this port is not a conflict.
         assert_eq!(taken("", &listens.replace(" 0A ", " 01 ")), "");
     }
 }

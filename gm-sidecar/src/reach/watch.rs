@@ -1,8 +1,8 @@
-//! Counts what of a question and its answer goes past one device.
+//! Counts the packets of a reachability probe that bypass the TUN device.
 //!
-//! What takes the TUN device is encrypted. A packet of the same flow that leaves by another device, behind the firewall
-//! rules, or arrives by another, whatever becomes of it then, was unencrypted on the wire. Other flows between the two hosts
-//! do not count: a group may leave some of them unencrypted.
+//! A packet of the probe's flow was plaintext on the wire if it left on another device after
+//! passing the firewall, or arrived on another device, even if it was then dropped. Other flows
+//! between the two hosts are not counted, because the policy may allow them in plaintext.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -11,23 +11,23 @@ use std::path::Path;
 use super::{Means, Question};
 use crate::guard::{GuardError, Inspection, TableFamily, commit, list, remove_table, without};
 
-/// Beginning of the names of our tables; the number of the process follows. No member's table begins like that.
+/// Name prefix of the counter tables, followed by the PID. No member's table has this prefix.
 const TABLE: &str = "getvpn-reach-";
 
-/// Rules that count as long as this lives.
+/// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
 pub(super) struct Watch {
     table: String,
 }
 
 impl Watch {
-    /// Counts from now on.
+    /// Installs the counter rules, after removing tables left by dead processes.
     pub(super) fn new(question: &Question, device: &str) -> Result<Self, GuardError> {
         let listing = list(&["tables", "inet"])?;
         let runs = |process: &str| Path::new("/proc").join(process).exists();
         for table in abandoned(&listing, runs) {
             remove_table(TableFamily::Inet, table)?;
         }
-        // Several programs may ask at once.
+        // Include the PID in the name, because several processes may probe concurrently.
         let table = format!("{TABLE}{}", std::process::id());
         commit(&rules(&table, question, device))?;
         Ok(Self { table })
@@ -41,14 +41,15 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // Rules that stay behind only count, and the next program removes them.
+        // A failure is harmless: leftover rules only count packets, and the next probe removes
+        // them.
         if let Err(error) = remove_table(TableFamily::Inet, &self.table) {
             tracing::debug!(%error, "cannot remove the rules that count packets");
         }
     }
 }
 
-/// Those of our tables in a listing whose program was killed before it could remove them.
+/// Returns the counter tables in `listing` whose process is no longer running.
 fn abandoned(listing: &str, runs: impl Fn(&str) -> bool) -> Vec<&str> {
     let tables = listing
         .lines()
@@ -60,14 +61,15 @@ fn abandoned(listing: &str, runs: impl Fn(&str) -> bool) -> Vec<&str> {
     tables.filter(is_abandoned).collect()
 }
 
-/// The firewall rules have priority 0 (`filter`): what leaves is counted behind them, what arrives before anything else.
+/// Returns the counter rules. Outbound packets are counted after the `filter` priority (0), and
+/// inbound packets before any filtering.
 fn rules(table: &str, question: &Question, device: &str) -> String {
     let host = question.target.ip();
     let (family, echo) = match host {
         IpAddr::V4(_) => ("ip", "icmp"),
         IpAddr::V6(_) => ("ip6", "icmpv6"),
     };
-    // By the names of the fields with the host's port and with ours.
+    // `theirs` and `ours` are the `nft` field names for the remote and the local port.
     let flow = |theirs: &str, ours: &str| {
         let protocol = match question.means {
             Means::Tcp => "tcp",
@@ -141,13 +143,13 @@ mod tests {
         assert_eq!(found, ["getvpn-reach-7"]);
     }
 
-    /// In a network namespace of the thread's own, with both hosts on its loopback.
+    /// Runs in a new network namespace, with both hosts on loopback.
     #[test]
     #[ignore = "needs root"]
     fn the_kernel_counts_what_goes_past_the_device_and_not_what_takes_it() {
         in_own_network(|| {
             ip("link set lo up");
-            // No process has this number.
+            // No process has PID 0, so this table is orphaned.
             nft(&["add", "table", "inet", "getvpn-reach-0"], "").expect("a table");
             for means in [Means::Tcp, Means::Udp, Means::Icmp] {
                 for target in ["10.1.0.3:443", "[fd00::3]:443"] {

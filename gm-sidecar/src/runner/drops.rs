@@ -1,21 +1,21 @@
-//! Tells of dropped packets: each reason once a minute at most, however many there are.
+//! Limits logging of dropped packets to one line per reason per minute.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
 
-/// Time between two lines about one reason.
+/// Minimum interval between log lines for the same drop reason.
 const PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Drops {
-    /// By reason: the count that was told, and when.
+    /// Counter value and time of the last log line, by drop reason.
     told: BTreeMap<DropReason, (u64, Instant)>,
 }
 
 impl Drops {
-    /// Looks at the counters: reasons that are to be told now, and how many packets are new.
+    /// Returns the drop reasons that should be logged now, each with its number of new drops.
     pub(super) fn news(
         &mut self,
         now: Instant,
@@ -38,7 +38,7 @@ impl Drops {
     }
 }
 
-/// Whether such a drop is more than a part of ordinary life.
+/// Returns whether drops for `reason` are unexpected in normal operation.
 fn deserves_a_look(reason: DropReason) -> bool {
     !matches!(
         reason,

@@ -1,7 +1,7 @@
-//! Keeps the kernel in line with the policy: firewall rules, routes, multicast memberships.
+//! Keeps the firewall rules, routes and multicast memberships in sync with the policy.
 //!
-//! A failure never stops the member: what is in force stays, readiness says what is wrong, and the
-//! regular check tries again.
+//! A failed update does not stop the member. The active rules remain, readiness reports the error,
+//! and the periodic check retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,56 +23,57 @@ use crate::network::{MulticastMirror, Network, NetworkError};
 const GUARD: &str = "guard";
 /// Name of the readiness blocker for firewall rules that could not be verified.
 const UNVERIFIED: &str = "guard verification";
-/// Name of the readiness blocker for interfaces that protect nothing.
+/// Name of the readiness blocker for protected interfaces that carry no IP traffic.
 const INTERFACES: &str = "interfaces";
 /// Name of the readiness blocker for routes.
 const ROUTES: &str = "routes";
 
-/// How often rules that somebody changed are put back between two regular looks: whoever changes them again and again must
-/// not keep the member from everything else.
+/// Maximum number of times the firewall rules are restored between two periodic checks. Stops a
+/// process that keeps changing them from starving the event loop.
 const MOST_RESTORED: u32 = 100;
 
-/// Examples of packets that match no permit that are remembered, so that each is told once.
+/// Maximum number of unmatched address pairs to store. Each stored pair is logged once.
 const MOST_UNMATCHED: usize = 64;
 
 pub(super) struct Enforcement {
     guard: Guard,
-    /// The plan whose firewall rules are in force.
+    /// The plan whose firewall rules are installed.
     guarded: Option<TrafficPlan>,
-    /// The plan that should be in force.
+    /// The plan that should be installed.
     wanted: TrafficPlan,
     /// Indices of the protected interfaces.
     pub(super) interfaces: Vec<u32>,
-    /// Index of our device.
+    /// Interface index of the TUN device.
     tun: u32,
     health: Health,
     pub(super) multicast: MulticastMirror,
-    /// The kernel's listing of the rules in force, to notice when somebody changes them.
+    /// The kernel's listing of the installed rules, used as a baseline to detect external changes.
     listing: Option<String>,
-    /// Whether our ports or the operator's place changed since the rules were made.
+    /// Whether firewall settings, such as the IKE ports or the operator's address, changed since
+    /// the rules were installed.
     pub(super) stale: bool,
-    /// How often the rules were put back since the last regular look.
+    /// Number of times the rules were restored since the last periodic check.
     restored: u32,
-    /// Whether the rules or the host's NAT could not be checked, so that the next regular check must be a full one.
+    /// Whether checking the rules or the host's NAT failed, which forces a full check next time.
     unverified: bool,
     /// The addresses of the protected interfaces.
     addresses: Vec<IpAddr>,
-    /// Packets counted by rules that have been replaced since.
+    /// Accumulated packet counts from rulesets that have been replaced.
     counted_before: BTreeMap<String, u64>,
-    /// Packets counted by the rules in force when they were last looked at.
+    /// Packet counts of the installed ruleset, as last read.
     counted_now: BTreeMap<String, u64>,
-    /// Source and destination of packets that match no permit although one covers their destination.
+    /// Address pairs of packets that match a permit rule's destination but no permit rule's source.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
-    /// Who sent unencrypted what a group protects.
+    /// Hosts that sent protected traffic in plaintext.
     clear: ClearSources,
-    /// Whether the last change of the routes succeeded.
+    /// Whether the last routing update succeeded.
     pub(super) routed: bool,
-    /// Set when somebody deleted our device: nothing can be encrypted any more.
+    /// Fatal error, set if the TUN device was deleted and encryption is no longer possible.
     pub(super) device_gone: Option<NetworkError>,
 }
 
 impl Enforcement {
-    /// Takes over `guard`, which has `plan` in force.
+    /// Takes over `firewall`, which is expected to have the rules for `plan` installed.
     pub(super) fn new(
         guard: Guard,
         plan: TrafficPlan,
@@ -101,14 +102,15 @@ impl Enforcement {
             device_gone: None,
         };
         if !enforcement.look_at_guard() {
-            // An earlier process made them, or somebody removed ours: they are made again with the first plan.
+            // The rules are from a previous process or were removed. Force a reinstall with the
+            // first plan.
             enforcement.guarded = None;
         }
         enforcement.follow_nat();
         enforcement
     }
 
-    /// The firewall rules of `member`, and what they counted since start as of the last look at them.
+    /// Returns the firewall's status and its counters since start, as last read.
     pub(super) fn report(&self, member: &GroupMember) -> GuardReport {
         let counted = |is_meant: fn(&str) -> bool| {
             let all = self.counted().into_iter();
@@ -132,7 +134,7 @@ impl Enforcement {
         self.guard.interfaces.contains(interface)
     }
 
-    /// Who sent unencrypted what a group protects, as of the last look.
+    /// Returns the hosts that sent protected traffic in plaintext, as of the last check.
     pub(super) fn clear_offenders(&self) -> &[Offender] {
         self.clear.last()
     }
@@ -155,7 +157,7 @@ impl Enforcement {
         counted
     }
 
-    /// Our ports of registration, where key servers are let in from the next change of the rules on.
+    /// Sets the local IKE ports that the firewall opens, effective with the next rule update.
     pub(super) fn set_ike_ports(&mut self, ike_ports: Vec<u16>) {
         if self.guard.ike_ports != ike_ports {
             self.guard.ike_ports = ike_ports;
@@ -163,7 +165,7 @@ impl Enforcement {
         }
     }
 
-    /// Where we register, for rules that let our mark pass to there alone.
+    /// Sets the key server ports that marked packets may reach, if the mark is restricted.
     pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.guard.confined
@@ -174,7 +176,8 @@ impl Enforcement {
         }
     }
 
-    /// Where the operator answers from, which is let in from the next change of the rules on.
+    /// Sets the operator address whose responses the firewall accepts, effective with the next rule
+    /// update.
     pub(super) fn set_operator(&mut self, operator: Option<SocketAddr>) {
         if self.guard.operator != operator {
             self.guard.operator = operator;
@@ -182,19 +185,20 @@ impl Enforcement {
         }
     }
 
-    /// Whether the active firewall rules hold back all that those of `plan` would, so that these can wait for more changes.
+    /// Returns whether the installed rules already block everything that `plan` would block, so
+    /// that the update can be deferred.
     pub(super) fn holds_back(&self, plan: &TrafficPlan) -> bool {
         let in_force = self.guarded.as_ref();
         in_force.is_some_and(|in_force| in_force.may_outlast(plan))
     }
 
-    /// Whether flows that are encrypted now may go unencrypted under `plan`.
+    /// Returns whether `plan` allows plaintext for flows that are currently encrypted.
     pub(super) fn loosens(&self, plan: &TrafficPlan) -> bool {
         self.wanted.loosens(plan)
     }
 
-    /// Reads the counters of the firewall rules, and the rules themselves only when these remember something new; `false`
-    /// when they are gone.
+    /// Reads the firewall counters, and lists the full table only if its sets may have new source
+    /// addresses. Returns `false` if the rules are found missing or modified.
     pub(super) fn count(&mut self) -> bool {
         let counted = match self.guard.counters() {
             Ok(counted) => counted,
@@ -217,7 +221,8 @@ impl Enforcement {
         !news || self.look_at_guard()
     }
 
-    /// Looks at the firewall rules in the kernel; `false` when they are gone or not those we made.
+    /// Lists the installed firewall rules. Returns `false` if they are missing or have been
+    /// modified.
     pub(super) fn look_at_guard(&mut self) -> bool {
         match self.guard.inspect() {
             Ok(Some(inspection)) => {
@@ -226,7 +231,8 @@ impl Enforcement {
                 self.clear.note(clock::now(), &inspection.clear);
                 match &self.listing {
                     Some(known) => *known == inspection.rules,
-                    // Somebody may have emptied the table since we filled it: that is not what to compare with later.
+                    // Another process may have flushed the table since it was installed. Do not use
+                    // such a listing as the baseline.
                     None if inspection.verdicts != self.guard.verdicts(&self.wanted) => false,
                     None => {
                         self.listing = Some(inspection.rules);
@@ -263,8 +269,9 @@ impl Enforcement {
         self.install_guard();
     }
 
-    /// Puts the firewall rules back when somebody changed them. It looks at them first, unless the kernel `said` that they
-    /// are gone: until they are back, routes alone hold anything back.
+    /// Restores the firewall rules if another process changed them. Skips the inspection if
+    /// `change` reports a deleted table, because only routes block plaintext until the rules are
+    /// back.
     pub(super) fn restore_guard(&mut self, said: Option<Change>) {
         if said != Some(Change::Translation) {
             if self.restored >= MOST_RESTORED {
@@ -277,11 +284,12 @@ impl Enforcement {
                 self.install_guard();
             }
         }
-        // One event can stand for a change of our rules and a new NAT chain.
+        // Always recheck NAT, because one event can cover both a change to our rules and a new NAT
+        // chain.
         self.follow_nat();
     }
 
-    /// Adapts the rules to whether other programs use NAT, and exempts encrypted packets from it.
+    /// Detects third-party NAT, adapts the firewall to it and exempts ESP from source NAT.
     fn follow_nat(&mut self) {
         match keep_addresses(&self.guard.member, self.guard.mark) {
             Ok(translates) => {
@@ -292,8 +300,9 @@ impl Enforcement {
         }
     }
 
-    /// Makes the member unready while its interfaces protect nothing. An interface that took over the traffic of a protected
-    /// one is added to the firewall rules, which then drop protected traffic on it.
+    /// Marks the member unready if its protected interfaces do not carry IP traffic themselves. An
+    /// upper device that took over the traffic, such as a bridge, is added to the firewall so that
+    /// it cannot leak protected traffic.
     pub(super) async fn verify_interfaces(&mut self, network: &Network) {
         let checked = network.stacked().await.and_then(|mut stacked| {
             for stacked in &stacked {
@@ -314,8 +323,8 @@ impl Enforcement {
         }
     }
 
-    /// Installs the firewall rules. Count those before first: their counters go with them. The kernel tells of this change
-    /// as of every other, and they are looked at then.
+    /// Installs the firewall rules. Refresh the counters first, because installing resets them. The
+    /// resulting nftables event triggers an inspection of the new rules.
     fn install_guard(&mut self) {
         match self.guard.install(&self.wanted) {
             Ok(()) => {
@@ -334,7 +343,7 @@ impl Enforcement {
         }
     }
 
-    /// Leads the plan's traffic into the device.
+    /// Routes protected traffic into the TUN device.
     pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut Network) {
         self.multicast.set_policy(plan);
         let applied = network.apply(plan, self.tun).await;
@@ -351,14 +360,14 @@ impl Enforcement {
         }
         if self.routed && self.addresses != network.addresses() {
             self.addresses = network.addresses().to_vec();
-            // New rules forget the addresses that NAT used until now.
+            // Reinstall the rules to clear the recorded NAT addresses, which may now be outdated.
             self.stale |= self.guard.host_translates;
         }
         self.multicast.update();
     }
 
-    /// Looks at the counters of the firewall rules, and with `whole` at all of them, and puts them back when somebody
-    /// changed them.
+    /// Runs the periodic firewall check and restores the rules if they were changed. Normally reads
+    /// only the counters. With `full_check`, compares all rules.
     pub(super) fn verify_guard(&mut self, whole: bool) {
         self.restored = 0;
         let unverified = std::mem::take(&mut self.unverified);
@@ -374,7 +383,7 @@ impl Enforcement {
         }
     }
 
-    /// Adapts the routes to what the host is now.
+    /// Reapplies the routes for the host's current network configuration.
     pub(super) async fn verify_routes(&mut self, network: &mut Network) {
         let plan = self.wanted.clone();
         self.set_routes(&plan, network).await;

@@ -1,14 +1,14 @@
-//! From one process of a member to the next without losing a packet.
+//! Hands a member over from one process to the next without packet loss.
 //!
 //! ```text
 //!  successor                                   predecessor
-//!  enrols, connects ─────────────────────────▶ closes its IKE, control and metrics sockets; packets go on
-//!                   ◀───────────────────────── device, ESP sockets, position of its routes
+//!  enrols, connects ─────────────────────────▶ closes IKE, control and metrics sockets; keeps forwarding
+//!                   ◀───────────────────────── TUN device, ESP sockets, routing slots
 //!  registers, reads packets, closes its end ─▶ stops reading packets, exits
 //!  replaces firewall rules and routes
 //! ```
 //!
-//! No key travels: the successor registers, and so has a Sender-ID of its own.
+//! No keys are transferred. The successor registers and gets its own Sender-ID.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -23,16 +23,18 @@ use super::{Runner, sleep_until};
 use crate::datapath::{Files, Handle};
 use crate::network::Position;
 
-/// How long a successor tries to register while its predecessor carries the packets. After that it takes over without keys: a
-/// process that hears of no rekey and no eviction must not go on.
+/// How long a successor tries to register while the previous process handles packets. It then takes
+/// over without keys, because the previous process no longer receives rekeys or evictions and must
+/// stop.
 const REGISTRATION: Duration = Duration::from_secs(30);
-/// How long one end waits for the other.
+/// Read timeout on the handover socket, for both processes.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The process before this one, which carries packets until it is dismissed or dropped.
+/// Connection to the previous process, which handles packets until this connection is shut down or
+/// dropped.
 pub(super) struct Predecessor(UnixStream);
 
-/// What a predecessor shares.
+/// File descriptors and routing state received from the previous process.
 pub struct Inheritance {
     pub(super) predecessor: Predecessor,
     pub(super) files: Files,
@@ -40,8 +42,8 @@ pub struct Inheritance {
 }
 
 impl Inheritance {
-    /// Asks the member that waits for a successor at `socket`; its sockets have `mark`. Nothing when its device has another number
-    /// of `queues`: it has exited then.
+    /// Requests a handover from the member listening on `socket`, whose ESP sockets have `mark`. If
+    /// its TUN device has a different number of `queues`, waits for it to exit and returns `None`.
     pub fn ask(socket: &Path, mark: u32, queues: usize) -> io::Result<Option<Self>> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -61,7 +63,8 @@ impl Inheritance {
     }
 }
 
-/// What is left of a member whose successor has come: a packet path that still runs.
+/// The outgoing side of a handover: the still running data path and the connection to the
+/// successor.
 #[must_use]
 pub struct Handover {
     pub(super) successor: UnixStream,
@@ -70,8 +73,8 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Shares device and sockets, and carries packets until the successor does. Every other socket of the member must be closed:
-    /// the successor binds them.
+    /// Sends the TUN device and ESP sockets to the successor and handles packets until it takes
+    /// over. All other sockets must already be closed, because the successor binds their addresses.
     pub fn finish(self) -> io::Result<()> {
         let mut successor = self.successor;
         successor.set_nonblocking(false)?;
@@ -79,14 +82,15 @@ impl Handover {
         self.data_path.files().send(&successor)?;
         writeln!(successor, "{}", serde_json::to_string(&self.routes)?)?;
         let dismissed = successor.read_to_end(&mut Vec::new());
-        // Before the stream closes: that says that the device is free.
+        // Stop the data path before closing the stream, because EOF signals that the TUN device is
+        // free.
         self.data_path.shutdown();
         dismissed.map(drop)
     }
 }
 
 impl Runner {
-    /// Registers while the predecessor carries the packets, then takes its place.
+    /// Registers while the previous process still handles packets, then takes over the data path.
     pub(super) async fn succeed(&mut self, predecessor: Predecessor) {
         let deadline = clock::now() + REGISTRATION;
         let has_keys = loop {
@@ -111,7 +115,8 @@ impl Runner {
         tracing::info!(has_keys, "took over from the previous process");
     }
 
-    /// Carries out what the state machine wants of the network, and leaves the kernel's rules alone.
+    /// Processes the state machine's events and datagrams without changing firewall rules or
+    /// routes.
     async fn move_messages(&mut self) {
         loop {
             self.move_events().await;

@@ -1,5 +1,5 @@
-//! Tells of the membership's events: the message is the event's, values are fields. Registrations and rekeys also go to the
-//! traces.
+//! Logs membership events as structured messages. Registrations and rekeys are also recorded as
+//! trace spans.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,18 +12,19 @@ use runtime::traces::{self, Span};
 
 use crate::messages;
 
-/// Tells of the membership.
+/// Logger for membership events.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
-    /// Attempts under way: when they began and why, by group.
+    /// Start time and reason of each registration attempt in progress, by group ID.
     attempts: BTreeMap<u32, (Instant, RegistrationReason)>,
-    /// Lines about refused rekeys, by group and label: anybody can send one, and a flood hides none with another label.
+    /// Log rate limiters for rejected rekeys, which any host can trigger. Keyed by group and label,
+    /// so that a flood of one kind cannot hide another.
     refusals: BTreeMap<(u32, &'static str), Seldom>,
     send_failures: Seldom,
 }
 
 impl Journal {
-    /// Tells of one event.
+    /// Logs and traces one membership event.
     pub(super) fn record(&mut self, now: Instant, event: &MemberEvent) {
         let left_out = match &event.kind {
             MemberEventKind::RekeyRefused { label, .. } => {
@@ -77,7 +78,7 @@ impl Journal {
                 new_rekey_sa,
                 age,
             } => {
-                // From the moment the key servers made it.
+                // Start the span at the time when the key server created the rekey.
                 let made = now.checked_sub(*age).unwrap_or(now);
                 traces::record("rekey", made, |span| {
                     let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
@@ -97,7 +98,7 @@ impl Journal {
         }
     }
 
-    /// An attempt to register with `group` is over.
+    /// Records the span of a finished registration attempt with `group`.
     fn registration(
         &mut self,
         now: Instant,
@@ -106,7 +107,7 @@ impl Journal {
         describe: impl FnOnce(&Span<'_>),
     ) {
         let attempt = self.attempts.remove(&group);
-        // A key server without a route is given up before an attempt begins.
+        // There is no recorded attempt if the key server was skipped for lack of a route.
         let begun = attempt.map_or(now, |(begun, _)| begun);
         traces::record("registration", begun, |span| {
             span.set("getvpn.group_id", i64::from(group));
@@ -119,7 +120,7 @@ impl Journal {
     }
 }
 
-/// `left_out` such events were not told since the last one that was.
+/// Logs `event`. `left_out` is the number of similar events suppressed since the last log line.
 fn tell_of(event: &MemberEvent, left_out: u64) {
     let (group, message) = (event.group_id, messages::of(&event.kind));
     match &event.kind {

@@ -1,4 +1,4 @@
-//! When the member looks at the kernel: when that tells of a change, and else rarely.
+//! Checks the kernel's state on netlink events, with infrequent polling as a fallback.
 
 use std::io;
 use std::time::Duration;
@@ -14,34 +14,34 @@ use crate::guard::{Change, RuleEvents};
 use crate::network::NetworkEvents;
 use crate::{messages, or_never};
 
-/// How often slow things are looked at: multicast memberships, counters, reports.
+/// Interval for refreshing multicast memberships, counters and the status report.
 pub(super) const TICK: Duration = Duration::from_secs(1);
-/// How many ticks pass between two looks at what the kernel does not tell of: counters, and addresses that may come back.
+/// Number of ticks between polls of the firewall counters and the local source address.
 const COUNT_TICKS: u64 = 5;
-/// How many ticks pass between two looks at everything, in case that the kernel did not tell of a change.
+/// Number of ticks between full checks, which catch changes that produced no netlink event.
 const WHOLE_TICKS: u64 = 300;
 
-/// A Sender-ID is replaced when it has fewer IVs left than this under any key.
+/// Number of remaining IVs, under any key, below which a Sender-ID is replaced.
 const FEW_COUNTERS: u64 = 1 << 24;
 
-/// What the kernel tells of its own accord; absent what it does not tell.
+/// Netlink event subscriptions. A field is `None` if its subscription failed.
 pub(super) struct KernelNews {
-    /// Of the firewall rules.
+    /// Subscription to nftables changes.
     rules: Option<RuleEvents>,
-    /// Of everything that routes depend on.
+    /// Subscription to link, address, route and routing rule changes.
     network: Option<NetworkEvents>,
 }
 
-/// A change that the kernel told of.
+/// A change notification from the kernel.
 pub(super) enum News {
-    /// Of the firewall rules.
+    /// The nftables ruleset changed.
     Rules(io::Result<Change>),
-    /// Of links, addresses, routes or routing rules.
+    /// Links, addresses, routes or routing rules changed.
     Network(io::Result<()>),
 }
 
 impl KernelNews {
-    /// Listens from now on: call it before the first look, so that no change is missed.
+    /// Subscribes to netlink events. Call this before the first check, so that no change is missed.
     pub(super) fn listen(member: &str) -> Self {
         let rules = RuleEvents::of(member).inspect_err(|error| {
             tracing::warn!(%error, "changes of the firewall rules are detected later");
@@ -55,7 +55,7 @@ impl KernelNews {
         }
     }
 
-    /// Waits for the next one. Nothing is lost when the future is dropped.
+    /// Waits for the next kernel event. Cancel-safe.
     pub(super) async fn next(&mut self) -> News {
         let rules = self.rules.as_ref().map(RuleEvents::changed);
         let network = self.network.as_mut().map(NetworkEvents::due);
@@ -71,7 +71,7 @@ impl KernelNews {
     }
 }
 
-/// What this thread has had of the processor's time: on a busy machine a look lasts much longer than it costs.
+/// Returns this thread's CPU time. On a busy host, wall time would overstate the cost of a check.
 fn processor_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
@@ -97,12 +97,12 @@ impl Runner {
         }
     }
 
-    /// Adapts to the links, addresses and routes that there are now.
+    /// Updates routing and readiness for the current links, addresses and routes.
     pub(super) async fn look_at_network(&mut self) {
         let begin = processor_time();
         self.enforcement.verify_routes(&mut self.network).await;
         self.enforcement.verify_interfaces(&self.network).await;
-        // An interface that has gone is told by whoever needs it.
+        // Ignore errors here, because the routing update already reports a missing interface.
         if let Ok(without) = self.network.without_multicast().await {
             self.without_multicast = without;
         }
@@ -129,28 +129,29 @@ impl Runner {
             if whole || !self.enforcement.routed {
                 self.look_at_network().await;
             }
-            // Not at once: a renewed address is gone for a moment.
+            // Poll the address instead of reacting to events, because an address disappears briefly
+            // while it is renewed.
             self.look_at_own_address().await;
         }
         self.observe_packets();
         self.latest.set(self.report());
     }
 
-    /// Tells each membership from which address its key server is reached now.
+    /// Passes each membership the current source address for reaching its key server.
     pub(super) async fn look_at_own_address(&mut self) {
         let from = self.config.local_interface.as_deref();
         for membership in self.member.memberships_mut() {
             let Some(key_server) = membership.admitted_by() else {
                 continue;
             };
-            // Without a route there is no other address either.
+            // If there is no route, there is no new source address to report.
             if let Ok(found) = self.network.source_towards(key_server.ip(), from).await {
                 membership.handle_own_address(clock::now(), found, &mut entropy::fill);
             }
         }
     }
 
-    /// Tells the state machine what the packet path counted.
+    /// Passes the data path's counters to the state machine and logs new drops.
     fn observe_packets(&mut self) {
         let used = self.data_path.sa_statistics();
         let scarce: Vec<_> = used

@@ -1,4 +1,4 @@
-//! A new configuration while traffic flows.
+//! Applies a new configuration to a running member.
 
 use crds::member_config::MemberConfig;
 use runtime::clock;
@@ -10,11 +10,12 @@ use crate::network_policies;
 
 /// Name of the readiness blocker for NetworkPolicies.
 const NETWORK_POLICIES: &str = "network_policies";
-/// Name of the readiness blocker for interfaces that only a restart protects.
+/// Name of the readiness blocker for new interfaces that stay unprotected until a restart.
 const RESTART: &str = "restart";
 
 impl Runner {
-    /// Takes over what can change without a new start, and says what cannot.
+    /// Applies the settings that can change at run time, and warns about changes that need a
+    /// restart.
     pub(super) fn reconfigure(&mut self, update: Update) {
         let Update {
             mut config,
@@ -24,7 +25,7 @@ impl Runner {
         for field in fixed(&self.config, &config) {
             tracing::warn!(field, "this change takes effect when the member restarts");
         }
-        // Each queue that there is needs a Sender-ID.
+        // Keep the current queue count, because each running queue needs a Sender-ID.
         config.packet_queues = self.config.packet_queues;
         for settings in &mut settings {
             settings.queues = config.queues();
@@ -47,7 +48,7 @@ impl Runner {
         } else {
             self.health.unblock(RESTART);
         }
-        // The running member keeps using these.
+        // The member name and the TUN device cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
         self.data_path.copy_multicast(config.multicast_copies());
@@ -78,7 +79,8 @@ impl Runner {
         self.join_rekey_groups();
     }
 
-    /// Installs the tables that are outdated, or that another program has removed.
+    /// Reinstalls the roster, Service and NetworkPolicy tables if they are outdated or were
+    /// removed.
     pub(super) fn update_tables(&mut self) {
         self.tables.verify();
         let MemberConfig {
@@ -104,7 +106,7 @@ impl Runner {
     }
 }
 
-/// Fields that differ and need a new start.
+/// Returns the changed fields that take effect only after a restart.
 fn fixed(old: &Config, new: &Config) -> Vec<&'static str> {
     let fields = [
         ("interfaces", old.interfaces != new.interfaces),

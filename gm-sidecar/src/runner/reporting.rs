@@ -1,4 +1,4 @@
-//! The state of the member for those who ask.
+//! Builds the member's status report.
 
 use runtime::clock;
 

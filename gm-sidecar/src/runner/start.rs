@@ -1,4 +1,4 @@
-//! From a configuration to a running member, step by step, each failure with what to do about it.
+//! Member startup. Each startup error includes a remedy.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ use crate::ike::{IkeError, IkeSockets};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
 use crate::{control, credentials, messages, metrics, network_policies, privileges};
 
-/// Waiting commands of the control socket.
+/// Capacity of the control socket's command channel.
 const COMMANDS: usize = 16;
 
-/// Why a member could not run. Each message says what to do.
+/// Error starting or running a member. Each message includes a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
@@ -39,16 +39,17 @@ pub enum RunError {
     Ike(#[from] IkeError),
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// Device and ESP sockets.
+    /// The TUN device, the ESP sockets or the packet threads could not be set up.
     #[error("{}", explain_start(.0))]
     DataPath(#[source] StartError),
-    /// Control socket or metrics endpoint.
+    /// The control socket or the metrics endpoint could not be bound.
     #[error("{0}")]
     Endpoint(#[source] io::Error),
 }
 
-/// Puts the firewall rules of a member that knows no policy yet in force. Needs a tokio runtime.
-/// Errors: [`RunError`]; rules that were in force before are then still there, and else everything is closed.
+/// Installs the firewall rules for the time before a policy is known. Requires a tokio runtime.
+/// Errors: On a [`RunError`], any previous rules stay active. Without previous rules, a fail-close
+/// member's traffic is blocked.
 pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
     let closed = config.failure_mode == FailureMode::FailClosed;
     let guard = Guard {
@@ -70,7 +71,8 @@ pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
         }
         result?;
     } else if guard.is_in_force()? {
-        // A member that fails open is open once it runs: a start in vain takes no rules away.
+        // Keep the existing rules until a fail-open member is running, so that a failed start does
+        // not remove them.
         check_interfaces(&config.interfaces).await?;
     } else {
         close_with(&guard, &plan).await?;
@@ -78,7 +80,8 @@ pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
     Ok((guard, plan))
 }
 
-/// Does without firewall rules what can be done: nothing that protected interfaces would carry finds a way.
+/// Blocks traffic on the protected interfaces with routes, as a fallback when the firewall cannot
+/// be installed.
 async fn close_by_routes(config: &Config, plan: &TrafficPlan) {
     let closed = async {
         let (interfaces, device) = (&config.interfaces, &config.tun_device);
@@ -94,8 +97,8 @@ async fn close_by_routes(config: &Config, plan: &TrafficPlan) {
     }
 }
 
-/// Puts the rules of `plan` in force, unless an interface cannot be protected.
-/// Errors: [`RunError`], behind the rules of [`hold`].
+/// Validates the interfaces and installs the rules for `plan`. Errors: Returns a [`RunError`]. If
+/// an interface cannot be protected, first calls [`ensure_fallback_rules`].
 pub(crate) async fn close_with(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
     if let Err(unfit) = check_interfaces(&guard.interfaces).await {
         hold(guard, plan).await?;
@@ -104,7 +107,7 @@ pub(crate) async fn close_with(guard: &Guard, plan: &TrafficPlan) -> Result<(), 
     Ok(guard.install(plan)?)
 }
 
-/// Keeps closed what cannot start because of the file at `path`, as far as the file says what that is.
+/// Installs fallback firewall rules from the readable parts of the invalid configuration at `path`.
 pub async fn close_despite(path: &Path) -> Result<(), RunError> {
     match Remains::read(path) {
         Some(Remains { guard, plan }) => hold(&guard, &plan).await,
@@ -115,8 +118,8 @@ pub async fn close_despite(path: &Path) -> Result<(), RunError> {
     }
 }
 
-/// Leaves rules in force that an earlier process made: they know what to protect. Without any, those of `plan` hold, and on
-/// every interface where the right ones are not known.
+/// Keeps a previous process's rules if there are any, because they reflect a working configuration.
+/// Otherwise installs `plan`, on all interfaces if the configured interfaces are invalid.
 async fn hold(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
     if guard.is_in_force()? {
         tracing::warn!("the previous firewall rules stay active");
@@ -139,8 +142,9 @@ async fn hold(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Runs the member behind `guard`, which holds the rules of `plan`, until shutdown; what is left to do when a successor has come.
-/// Errors: [`RunError`]; the firewall rules stay in force.
+/// Runs the member until shutdown. `firewall` must have the rules for `plan` installed. Returns the
+/// pending handover if a successor process connected. Errors: On a [`RunError`], the firewall rules
+/// stay active.
 pub async fn run(
     config: Config,
     (guard, plan): (Guard, TrafficPlan),
@@ -241,7 +245,8 @@ pub async fn run(
         started: now,
         drops: Drops::default(),
     };
-    // Not once it is registered: at boot the network, and with it every key server, waits for the unit of this process.
+    // Notify systemd before registering. At boot the network waits for this unit, so no key server
+    // is reachable until then.
     runtime::notify::serving(&runner.health);
     if let Some(predecessor) = predecessor {
         runner.succeed(predecessor).await;
@@ -320,7 +325,7 @@ async fn start_data_path(
     Ok(data_path)
 }
 
-/// A start error with what to do about it.
+/// Formats a data path start error with its cause and remedy.
 fn explain_start(error: &StartError) -> String {
     let source =
         std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());

@@ -1,8 +1,8 @@
-//! Makes the kernel translate a connection again when its Service has changed.
+//! Deletes stale conntrack entries when a Service changes, so that their flows are DNATed again.
 //!
-//! The kernel consults the rules only for the first packet of a connection. A UDP client that keeps sending would keep an endpoint
-//! that is gone, and a TCP client whose first SYN went to the node would never be translated. Established TCP connections are
-//! left alone, so that they can finish.
+//! NAT rules apply only to the first packet of a connection. An active UDP client would otherwise
+//! keep a removed endpoint, and a TCP client whose first SYN went to the node would never be
+//! translated. Established TCP connections are left to finish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::netfilter::connections::{self, Packets};
 
-/// Removes the connections that `changes` have made stale from the connection tracking table.
+/// Deletes the conntrack entries that `changes` have made stale.
 pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
     let relevant = changes
         .iter()

@@ -1,7 +1,8 @@
-//! Records the unencrypted flows of a pod in sets of the roster's table, and refuses outsiders.
+//! Records a pod's plaintext flows in sets in the roster table, and rejects outsiders if
+//! configured.
 //!
-//! The chains run after the firewall rules, and so see only packets that pass. Each reason and direction has its own set, so that
-//! many outsiders cannot hide a flow between members.
+//! The chains run after the firewall rules and so see only accepted packets. Each reason and
+//! direction has its own set, so that many outsiders cannot crowd out a flow between members.
 
 use std::fmt::Write as _;
 use std::io;
@@ -19,20 +20,20 @@ use gm_core::spd::Selector;
 use crate::guard::{LINK_CONTROL, selector_match, transport_match, words};
 use crate::netfilter::elements::Writer;
 
-/// The number of elements of each set.
+/// Maximum number of elements in each flow set.
 const CAPACITY: usize = 512;
 
-/// How long the kernel remembers a flow after its last packet.
+/// Time after its last packet at which a flow expires from its set.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// What the rules of the roster's table depend on.
+/// Inputs from which the roster table's rules are generated.
 #[derive(Clone, PartialEq)]
 pub(super) struct Rules {
     pub(super) plan: TrafficPlan,
     pub(super) device: String,
     /// The mark of the member's own packets.
     pub(super) own_mark: u32,
-    /// The UDP ports on which the member hears from key servers.
+    /// UDP ports on which the member receives messages from key servers.
     pub(super) control_ports: Vec<u16>,
     pub(super) denies_outsiders: bool,
 }
@@ -43,7 +44,7 @@ fn kinds() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
         .flat_map(|reason| [(Inbound, reason), (Outbound, reason)])
 }
 
-/// Returns the name of a chain, which is also the start of the names of its sets.
+/// Returns the name of a chain, which is also the name prefix of its sets.
 fn name(direction: FlowDirection, reason: ExposureReason) -> String {
     format!("{direction:?}_{reason:?}").to_lowercase()
 }
@@ -95,7 +96,8 @@ pub(super) fn chains(rules: &Rules) -> String {
                 );
             }
         }
-        // An update of a full set does not match.
+        // If a set is full, its update rule does not match and the packet falls through to this
+        // rule.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
     let Rules {
@@ -139,7 +141,7 @@ pub(super) fn chains(rules: &Rules) -> String {
     text
 }
 
-/// Returns the rules that find the reason for an unencrypted packet of a client.
+/// Returns the rules that determine the `ExposureReason` of a client's plaintext packet.
 fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
@@ -155,7 +157,8 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
         };
         let chain = name(direction, reason);
         if selector.is_between_members() {
-            // The packets of a migrating pair do not have the roster's mark.
+            // Match only protocol and ports, because packets between migrating members do not have
+            // the roster mark.
             let version = words(selector.family()).1;
             let _ = writeln!(
                 members,
@@ -180,12 +183,13 @@ fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
     )
 }
 
-/// Returns whether an exception names only the source port. A client can choose that freely.
+/// Returns whether an exception matches a source port but no destination port. Such an exception is
+/// meant for replies, because a client can choose any source port.
 fn is_for_replies(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }
 
-/// Reads the sets of a table. All times are seconds since the last packet.
+/// Reader for the flow sets of a table. All returned times are seconds since the last packet.
 pub(super) struct Reader<'a> {
     pub(super) netlink: &'a mut Writer,
     pub(super) table: &'a str,
@@ -218,7 +222,8 @@ impl Reader<'_> {
         Ok(flows)
     }
 
-    /// Returns the members that the pod has exchanged packets with while its step was below `Bidirectional`.
+    /// Returns the members that the pod exchanged packets with while its migration step was below
+    /// `Bidirectional`.
     pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
         Ok(self
             .both_versions("peers")?

@@ -19,33 +19,33 @@ use crate::netfilter::tracked::Connection;
 use crate::open_connections::{self, Sockets};
 use crate::or_never;
 
-/// The interval of probes, and of reports during a migration.
+/// Interval between probes, and between reports during a migration.
 const TICK: Duration = Duration::from_secs(1);
-/// At other times the flows are read every so many ticks, and reported if there are new ones.
+/// Number of ticks between reads of the flow sets outside a migration. New flows trigger a report.
 const READ_TICKS: u32 = 5;
-/// The longest time between two reports.
+/// Maximum time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Monitor {
     probes: Probes,
-    /// The open connections to Services that the node still translates, to unknown endpoints.
+    /// Open connections to Services that the node still DNATs and whose endpoints are unknown.
     not_adopted: Vec<Connection>,
     observes_since: Option<Instant>,
-    /// The last report, and when it was made.
+    /// The latest report and its creation time.
     report: Option<(Report, Instant)>,
 }
 
 impl Tables {
-    /// Returns the current report if it was made after `last`, and updates `last`.
+    /// Returns the current report if it is newer than `last`, and updates `last`.
     pub(crate) fn report_after(&self, last: &mut Option<Instant>) -> Option<Report> {
         let state = self.state();
         let (report, made) = state.monitor.report.as_ref()?;
         (last.replace(*made) != Some(*made)).then(|| report.clone())
     }
 
-    /// Waits for a report that was made after `last`.
+    /// Waits for a report newer than `last`.
     pub(crate) async fn reported(&self, last: Option<Instant>) {
         self.wait(|state| {
             state
@@ -68,7 +68,7 @@ impl Tables {
         own.is_some() && steps.all(|it| it == Some(&MigrationStep::InboundOnly))
     }
 
-    /// Sends and answers probes, and makes reports. Never returns.
+    /// Sends probes, responds to other members' probes and generates reports. Never returns.
     pub(crate) async fn monitor(self) {
         self.wait(|state| !state.active.is_empty()).await;
         let mut ticker = tokio::time::interval(TICK);
@@ -85,7 +85,8 @@ impl Tables {
                     if !self.state().exchanges_probes() {
                         socket = None;
                     } else if socket.is_none() {
-                        // The process that this one replaces may still have the port.
+                        // Binding can fail while the previous process still holds the port. The
+                        // next tick retries.
                         let bound = ProbeSocket::bind().await;
                         socket = bound.inspect_err(|error| tracing::debug!(%error, "cannot open the socket for probes")).ok();
                     }
@@ -121,7 +122,8 @@ impl State {
         own.map(|it| self.step_of(it)).min().unwrap_or_default()
     }
 
-    /// Returns the step that the pod uses with an address, or `None` for an outsider.
+    /// Returns the migration step that applies between the pod and `address`, or `None` for an
+    /// outsider.
     fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self.active.iter().filter_map(|id| self.replicas.get(id));
         active
@@ -161,7 +163,8 @@ impl State {
         }
     }
 
-    /// Returns the members to probe: those that the pod has talked to, or has an idle connection with.
+    /// Returns the members to probe: those that the pod has exchanged packets with or has an open
+    /// connection to.
     fn peers(&mut self) -> io::Result<BTreeSet<IpAddr>> {
         if self.own_step() == MigrationStep::Bidirectional {
             return Ok(BTreeSet::new());
@@ -183,7 +186,8 @@ impl State {
         Ok(peers)
     }
 
-    /// Asks the node's agent to prepare the pod's open connections for the current Services and steps.
+    /// Requests that the node agent adapt the conntrack entries of the pod's open connections to
+    /// the current Services and migration steps.
     pub(super) fn adopt_connections(&mut self) {
         match self.try_adopt() {
             Ok(left) => self.monitor.not_adopted = left,
@@ -224,7 +228,8 @@ impl State {
         }))
     }
 
-    /// Makes a new report if it would differ in more than its times, or `always`.
+    /// Replaces the report if its flows or problems changed, `REPORT_INTERVAL` has passed, or
+    /// `force` is set.
     pub(super) fn update_report(&mut self, always: bool) {
         let now = clock::now();
         let report = match self.observe(now) {

@@ -1,6 +1,7 @@
-//! The datagrams that members send to each other. They are encrypted at every step of a migration.
+//! Hello and probe datagrams between members. Both are encrypted at every step of a migration.
 //!
-//! A hello is empty and gets no response. A probe is as large as the MTU allows, and the peer returns it with other contents.
+//! A hello is empty and gets no response. A probe fills the MTU, and the peer responds with a
+//! datagram of the same size.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -10,7 +11,7 @@ use gm_core::feed::HELLO_PORT;
 const REQUEST: u8 = 1;
 const RESPONSE: u8 = 2;
 
-/// The socket for probes of both IP versions.
+/// Dual-stack UDP socket for probes.
 pub(super) struct ProbeSocket {
     socket: tokio::net::UdpSocket,
     buffer: Vec<u8>,
@@ -42,7 +43,8 @@ impl ProbeSocket {
         }
     }
 
-    /// Answers the requests of members until a response arrives, and returns its source.
+    /// Responds to members' probe requests until a probe response arrives, then returns that
+    /// response's source.
     pub(super) async fn next_response(
         &mut self,
         is_member: impl Fn(IpAddr) -> bool,
@@ -60,7 +62,8 @@ impl ProbeSocket {
     }
 }
 
-/// Sends an empty datagram to each address. The addresses are on the roster, so the datagrams are encrypted.
+/// Sends an empty datagram to each address. The addresses are on the roster, so the datagrams are
+/// encrypted.
 pub(super) fn send_hellos(addresses: &[IpAddr]) {
     for same in addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4()) {
         let local: IpAddr = match same.first() {

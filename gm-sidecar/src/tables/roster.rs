@@ -1,9 +1,10 @@
-//! Marks the packets to and from the addresses on the roster.
+//! Marks packets to and from the addresses on the roster.
 //!
-//! For a rule between members, the routing rules and the firewall rules match [`ROSTER_MARK`] in place of addresses. So a pod
-//! that starts or stops costs every member one element of a set.
+//! For a member-to-member rule, routing and firewall rules match [`ROSTER_MARK`] instead of
+//! addresses. When a pod starts or stops, each member therefore updates only one set element.
 //!
-//! During a migration, a packet gets no mark if its source or its destination is at a step that lets it pass unencrypted.
+//! During a migration, a packet is not marked if its source or destination is at a step that allows
+//! plaintext.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,10 +21,11 @@ use crate::guard::{
 };
 use crate::netfilter::elements::{Batch, Writer};
 
-/// The number of addresses that a member can learn from packets, per IP version.
+/// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED: usize = 16_384;
 
-/// The sets of the addresses at the step `InboundOnly`, and at that step or `InboundOptional`.
+/// Name of the set of addresses at migration step `InboundOnly`. `ACCEPTS_PLAIN` also includes the
+/// addresses at `InboundOptional`.
 const SENDS_PLAIN: &str = "sends_plain";
 const ACCEPTS_PLAIN: &str = "accepts_plain";
 
@@ -31,14 +33,15 @@ pub(super) fn name(member: &str) -> String {
     format!("getvpn_{member}_roster")
 }
 
-/// The table of one member.
+/// A member's nftables table for the roster.
 pub(super) struct RosterTable {
     pub(super) name: String,
-    /// `None` if there is no table, or if it comes from an earlier process.
+    /// Inputs of the installed rules. `None` if there is no table or a previous process installed
+    /// it.
     pub(super) rules: Option<Rules>,
-    /// The addresses whose step is lower than `Bidirectional`.
+    /// Migration steps of the addresses that are not yet at `Bidirectional`.
     pub(super) steps: BTreeMap<IpAddr, MigrationStep>,
-    /// Whether the kernel has everything above.
+    /// Whether the kernel's table matches this struct.
     pub(super) is_current: bool,
 }
 
@@ -56,7 +59,8 @@ impl RosterTable {
         has_table(TableFamily::Inet, &self.name)
     }
 
-    /// Writes the `changes` of the `active` groups to the kernel. Returns whether a step has changed.
+    /// Writes the `changes` of the `active` groups to the kernel. Returns whether any migration
+    /// step changed.
     pub(super) fn update(
         &mut self,
         writer: &mut Writer,
@@ -88,7 +92,8 @@ impl RosterTable {
         Ok(old_steps != self.steps)
     }
 
-    /// Replaces the roster, and the rules if they are known. Learned addresses and recorded flows stay.
+    /// Replaces the roster sets and, if `self.rules` is set, the chains. Keeps learned addresses
+    /// and recorded flows.
     fn install(&self, active: &[&Replica]) -> Result<(), GuardError> {
         let (table, seconds) = (&self.name, LEARNED_TIMEOUT.as_secs());
         let (mut sets, mut commands) = (flows::sets(), String::new());
@@ -144,8 +149,8 @@ fn change_steps(
     }
 }
 
-/// Returns rules that mark packets whose `peer` field has a member's address, unless one end is in the set `plain`. The chains
-/// that they need are appended to `chains`.
+/// Returns rules that mark packets whose `peer` field is a member's address, unless either endpoint
+/// is in the set `plain`. Appends the helper chains to `chains`.
 fn marks(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
     let (mark, mut rules) = (
         format!("meta mark set {ROSTER_MARK:#x} accept"),
@@ -195,7 +200,8 @@ fn chains(
         let _ = writeln!(members, "{is_member} accept");
         let _ = writeln!(learn, "{update}");
     }
-    // The source of a packet that a rule with networks protects may be behind a gateway.
+    // Do not learn addresses from packets that match a network-based rule, because their source may
+    // be a host behind a gateway.
     let mut by_networks = String::new();
     for selector in plan.protected().filter(|it| !it.is_between_members()) {
         let _ = writeln!(by_networks, "{} accept", selector_match(selector));
@@ -203,8 +209,8 @@ fn chains(
     let mut marking = String::new();
     let outbound = marks(&mut marking, "saddr", "daddr", SENDS_PLAIN);
     let inbound = marks(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
-    // `route` runs after the translation of Services. `leaving` runs just before the firewall rules, and covers packets that are
-    // forwarded or whose mark another program has changed.
+    // The `route` chain runs after Service DNAT. The `leaving` chain runs just before the firewall,
+    // and covers forwarded packets and packets whose mark other rules changed.
     format!(
         "{marking}chain outbound {{\n\
          meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\

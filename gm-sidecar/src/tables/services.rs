@@ -1,10 +1,13 @@
-//! Translates Services in the pod, before encryption (ADR 8): a node cannot translate encrypted packets.
+//! DNATs Service addresses inside the pod, before encryption, because the node cannot DNAT
+//! encrypted packets (ADR 8).
 //!
-//! The rules do not depend on the Services. A map leads from address, protocol and port to a chain, which draws a random index
-//! and looks up the endpoint in a second map. So a change of endpoints changes only elements.
+//! The rules are independent of the Services. A verdict map dispatches on address, protocol and
+//! port to a chain, which draws a random index and looks up the endpoint in a second map. Endpoint
+//! changes therefore update only map elements.
 //!
-//! There is one chain for each power of two, not for each number of endpoints. With five endpoints, `pick_3` draws from 0 to 7
-//! until the index exists, and after [`ATTEMPTS`] misses from 0 to 3.
+//! There is one chain per power of two rather than per endpoint count. With five endpoints,
+//! `pick_3` draws from 0 to 7 until the index exists. After [`MAX_PICK_ATTEMPTS`] misses it draws
+//! from 0 to 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -19,24 +22,27 @@ use super::connections;
 use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
 
-/// Each attempt hits with a probability above one half, so the distribution is uneven by less than 0.1 %.
+/// Maximum number of random draws when picking an endpoint. Each draw succeeds with probability
+/// above one half, so the load is skewed by less than 0.1%.
 const ATTEMPTS: usize = 10;
 
-/// The table always has chains for up to 2^4 endpoints, so that most Services can grow without new rules.
+/// The table always has chains for up to 2^4 endpoints, so that most Services can grow without new
+/// rules.
 const MIN_LEVEL: u32 = 4;
 
-/// The IP version of a target, and whether it is a node port. Each kind has its own maps and chains.
+/// IP version of a target, and whether the target is a node port. Each kind has its own maps and
+/// chains.
 type Kind = (Family, bool);
 
-/// Everything that the rules depend on.
+/// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
 struct Rules {
-    /// For each kind in use, the binary logarithm of the most endpoints that a target can have.
+    /// Base-2 logarithm of the maximum number of endpoints per target, for each target kind in use.
     levels: BTreeMap<Kind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
 
-/// The table of one member.
+/// A member's nftables table for Service DNAT.
 pub(super) struct ServiceTable {
     name: String,
     mark: u32,
@@ -44,7 +50,7 @@ pub(super) struct ServiceTable {
     nodes: BTreeSet<IpAddr>,
     passed: BTreeSet<IpAddr>,
     rules: Rules,
-    /// Whether the kernel has everything above.
+    /// Whether the kernel's table matches this struct.
     is_current: bool,
 }
 
@@ -53,7 +59,8 @@ pub(super) fn name(member: &str) -> String {
 }
 
 impl ServiceTable {
-    /// `mark` is that of the member's own packets. `seed` distinguishes the pod from others.
+    /// Creates an empty table. `mark` is the member's socket mark, and `seed` is a per-pod value
+    /// for session affinity.
     pub(super) fn new(member: &str, mark: u32, seed: String) -> Self {
         Self {
             name: name(member),
@@ -66,14 +73,14 @@ impl ServiceTable {
         }
     }
 
-    /// Notices if another program has removed the table.
+    /// Marks the table as outdated if another process has removed it.
     pub(super) fn verify(&mut self) {
         self.is_current &=
             self.rules == Rules::default() || has_table(TableFamily::Inet, &self.name);
     }
 
-    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the whole table. Returns whether
-    /// there are new targets.
+    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the
+    /// whole table. Returns whether there are new targets.
     pub(super) fn update(
         &mut self,
         writer: &mut Writer,
@@ -122,7 +129,7 @@ impl ServiceTable {
     fn update_addresses(&mut self, sources: &[&Items], batch: &mut Batch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
-        // A Service is left to the node only if it leads to no member of any group.
+        // Leave a Service to the node only if none of its endpoints is a member of any group.
         let passed = complete().take(1).flat_map(|it| &it.passed).copied();
         let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
         for (set, old, new) in [
@@ -196,7 +203,8 @@ impl Rules {
             let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
         }
         let mut unknown = String::new();
-        // A NAT chain turns on connection tracking, which costs time for every packet.
+        // Add the NAT chain only if needed, because it enables conntrack, which slows down every
+        // packet.
         if !lookups.is_empty() {
             let _ = writeln!(
                 text,
@@ -211,7 +219,8 @@ impl Rules {
                 "{ip} daddr {network} {ip} daddr != @passed_{version} meta mark != {mark:#x} counter drop"
             );
         }
-        // The node may learn of a new Service before this member does, and would deliver its packets unencrypted.
+        // Drop packets to unknown Service IPs. The node may learn of a new Service before this
+        // member does, and would deliver its packets unencrypted.
         if !self.service_networks.is_empty() {
             let _ = writeln!(
                 text,
@@ -226,7 +235,7 @@ fn kind(target: Target) -> Kind {
     (target.family, target.address.is_none())
 }
 
-/// Returns the start of the names of a kind's maps and chains.
+/// Returns the name prefix of a target kind's maps and chains.
 fn prefix((family, is_node_port): Kind) -> String {
     let place = if is_node_port { "node" } else { "service" };
     format!("{place}_{}", words(family).1)
@@ -236,7 +245,7 @@ fn level(endpoints: &[SocketAddr]) -> u32 {
     endpoints.len().next_power_of_two().ilog2()
 }
 
-/// Adds the operations that turn the elements for the endpoints `before` into those for the endpoints `after`.
+/// Appends the operations that change the endpoints of `target` from `before` to `after`.
 fn replace(
     batch: &mut Batch,
     target: Target,

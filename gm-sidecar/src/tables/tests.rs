@@ -1,4 +1,4 @@
-//! The tables in a real kernel. Each test has a network namespace of its own.
+//! Tests the roster and Service tables against the real kernel, each in its own network namespace.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -27,7 +27,7 @@ groups:
   authentication: { preSharedKeyFile: key }
 ";
 
-/// Tables that follow one group. All addresses of 10.244.0.0/24 are local.
+/// Test fixture whose tables receive one group's feed. All addresses in 10.244.0.0/24 are local.
 struct Pod {
     tables: Tables,
     health: Health,
@@ -71,7 +71,8 @@ impl Pod {
         assert!(self.tables.handle(GROUP, update).expect("written"));
     }
 
-    /// Sets the endpoints of port 53 at `frontend`, by the last byte of their addresses.
+    /// Sets the endpoints for port 53 of `frontend`. Each endpoint is given as the last byte of its
+    /// address.
     fn serve(&mut self, protocol: ServiceProtocol, frontend: Option<&str>, endpoints: &[u8]) {
         let port = Port {
             frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
@@ -242,7 +243,7 @@ fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
             ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
         };
         assert_eq!(listed(), [false; 3]);
-        // A running pod that joins is open before it has a policy.
+        // A running pod that joins a group allows plaintext until it has a policy.
         pod.tables.finish(&TrafficPlan::default(), 1400);
         assert!(pod.tables.prepare(&plan, Vec::new()));
         assert_eq!(listed(), [true, false, true]);
@@ -257,7 +258,8 @@ fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
 
         pod.change(|items| items.members = ["10.1.0.2", "fd00::1"].map(address).into());
         assert_eq!(listed(), [false, true, true]);
-        // A new leader may not know every pod yet.
+        // A snapshot from a new leader may be incomplete, so it must not remove members
+        // immediately.
         pod.tables
             .handle(GROUP, Response::Snapshot(Items::default()))
             .expect("handled");

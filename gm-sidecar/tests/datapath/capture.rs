@@ -1,4 +1,4 @@
-//! What was on the cable, seen by tcpdump.
+//! Captures the traffic on the veth link with tcpdump.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, UdpSocket};
@@ -11,7 +11,8 @@ use test_support::wait_until;
 
 use super::pair::{End, MARK, SPI_V4, SPI_V6};
 
-/// Sent unencrypted to everybody on the cable: what came before it has been captured when this has.
+/// Payload of a plaintext broadcast that marks the end of a capture. Once it has been captured, so
+/// have all earlier packets.
 const LAST: &[u8] = b"the last datagram of a capture";
 const EVERYBODY: &str = "10.77.0.255:9";
 
@@ -22,14 +23,14 @@ pub(crate) struct Capture {
     _directory: tempfile::TempDir,
 }
 
-/// An Ethernet frame, its header cut off.
+/// A captured Ethernet frame: its EtherType and payload.
 pub(crate) struct Frame {
     ether_type: u16,
     packet: Vec<u8>,
 }
 
 impl Capture {
-    /// Captures at one end of the cable; returns when tcpdump listens.
+    /// Starts tcpdump on `host` and waits until it is listening.
     pub(crate) fn start(end: &End) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("cable.pcap");
@@ -63,7 +64,7 @@ impl Capture {
         }
     }
 
-    /// Ends the capture when it holds everything that was sent, and reads it.
+    /// Waits until all sent packets have been captured, then stops tcpdump and returns the frames.
     pub(crate) fn stop(mut self) -> Vec<Frame> {
         wait_until("the capture to be complete", || {
             self.clear.send_to(LAST, EVERYBODY).expect("sent");
@@ -97,7 +98,7 @@ impl Capture {
 }
 
 impl Frame {
-    /// Offset of the upper layer and its protocol.
+    /// Returns the offset and protocol number of the transport header.
     fn upper(&self) -> (usize, u8) {
         match self.ether_type {
             0x0800 => (usize::from(self.packet[0] & 15) * 4, self.packet[9]),
@@ -106,7 +107,7 @@ impl Frame {
         }
     }
 
-    /// The ESP packet (or burst of them) in this frame, whichever way it is carried.
+    /// Returns the frame's ESP packet or GSO batch, whether raw or UDP-encapsulated.
     pub(crate) fn esp(&self) -> Option<&[u8]> {
         let esp = match self.upper() {
             (at, 50) => self.packet.get(at..),
@@ -119,7 +120,7 @@ impl Frame {
         [SPI_V4, SPI_V6].contains(&spi).then_some(esp)
     }
 
-    /// Source, destination and protocol of the outermost header, for IPv4.
+    /// Returns the source, destination and protocol of the outer IPv4 header.
     pub(crate) fn outer_v4(&self) -> Option<(IpAddr, IpAddr, u8)> {
         if self.ether_type != 0x0800 {
             return None;
@@ -131,18 +132,19 @@ impl Frame {
         Some((address(12)?, address(16)?, *self.packet.get(9)?))
     }
 
-    /// Service and congestion mark of the outermost header.
+    /// Returns the DSCP and ECN bits of the outer header.
     pub(crate) fn traffic_class(&self) -> Option<u8> {
         let start: [u8; 2] = *self.packet.first_chunk()?;
         match self.ether_type {
             0x0800 => Some(start[1]),
-            // Between the version and the flow label, four bits each.
+            // In the first 16 bits, the traffic class lies between the 4-bit version and 4 bits of
+            // the flow label.
             0x86dd => Some((u16::from_be_bytes(start) >> 4) as u8),
             _ => None,
         }
     }
 
-    /// Address resolution, neighbour discovery and group membership: the link's own business.
+    /// Returns whether the frame is ARP, neighbour discovery, IGMP or MLD.
     fn is_link_business(&self) -> bool {
         match self.upper() {
             _ if self.ether_type == 0x0806 => true,
@@ -158,7 +160,8 @@ impl Frame {
     }
 }
 
-/// Asserts that nothing but ESP and the link's own business was on the cable, and no `secret`.
+/// Asserts that `frames` contain only ESP and link control traffic, and that `secret` is not
+/// visible.
 pub(crate) fn assert_only_esp(frames: &[Frame], secret: &[u8]) {
     assert!(
         frames.iter().any(|frame| frame.esp().is_some()),

@@ -1,5 +1,5 @@
-//! Two packet paths with a fixed key, a cable between them, real traffic through both, and what is
-//! on the cable meanwhile. Needs root and tcpdump.
+//! Sends real traffic between two data paths with static keys on a veth link, and inspects the
+//! packets on the wire. Requires root and tcpdump.
 
 mod capture;
 mod pair;
@@ -35,7 +35,7 @@ fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
     assert_only_esp(&capture.stop(), SECRET);
     for end in [&pair.left, &pair.right] {
         assert_eq!(end.all_drops(), [], "nothing is dropped");
-        // A thread adds to the totals when a batch is over.
+        // Poll, because the threads update the totals only at the end of a batch.
         wait_until("the counters to agree", || {
             let totals = end.handle.counters().totals;
             let sas = end.handle.sa_statistics();
@@ -63,7 +63,7 @@ fn raw_esp_carries_both_versions() {
     let frames = capture.stop();
     assert_only_esp(&frames, SECRET);
     assert_eq!(pair.right.all_drops(), []);
-    // The addresses in the outer header are those of the hosts that talk.
+    // The outer header preserves the addresses of the inner packet.
     let (left, right) = (pair.left.v4, pair.right.v4);
     let outer: Vec<_> = frames.iter().filter_map(|frame| frame.outer_v4()).collect();
     for direction in [(left, right, 50), (right, left, 50)] {
@@ -81,7 +81,7 @@ fn raw_esp_carries_both_versions() {
 #[test]
 #[ignore = "needs root"]
 fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives_with_them() {
-    // Expedited forwarding, and a transport that understands congestion marks.
+    // DSCP Expedited Forwarding with ECT(0).
     const CLASS: u8 = 0xb8 | 0b10;
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
         let pair = pair(Manner {
@@ -98,7 +98,8 @@ fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives
             .filter(|frame| frame.esp().is_some())
             .filter_map(|frame| frame.traffic_class())
             .collect();
-        // An answer has the class with which the echo came out of the other end's packet path.
+        // Echo replies copy the traffic class of the decrypted request, so this also checks the
+        // inner header.
         assert_eq!(classes, [CLASS; 12], "{encapsulation:?}");
     }
 }
@@ -151,7 +152,7 @@ fn a_captured_packet_sent_again_is_refused() {
 #[ignore = "needs root"]
 fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
     let pair = pair(Manner {
-        // Without the bitmap, which would see the repetition.
+        // Disable the per-sender window, which would also detect the replay.
         anti_replay: AntiReplay {
             time_window: Some(pair::LIMIT),
             sender_window: false,
@@ -162,7 +163,7 @@ fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
     datagrams(&pair.left, &pair.right, pair.right.v4, 100, 1);
     let frames = capture.stop();
     assert_eq!(pair.right.drops(DropReason::OutsideTimeWindow), 0);
-    // The group's time goes on by the window and a second.
+    // Advance the group's pseudotime by the time window plus one second.
     pair.install(|plane| {
         let time = plane.groups[0].pseudotime.as_mut();
         time.expect("a pseudotime").milliseconds += 61_000;
@@ -173,7 +174,7 @@ fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
     });
 }
 
-/// Sends the first encrypted packet of a capture from the left end once more, past its packet path.
+/// Replays the first captured ESP packet from the left host, bypassing its data path.
 fn send_again(pair: &pair::Pair, frames: &[capture::Frame]) {
     let esp = frames
         .iter()
@@ -229,7 +230,7 @@ fn an_unknown_spi_is_reported_once_a_second_at_most() {
     let seconds = begun.elapsed().as_secs();
     let event = events.try_recv().expect("a report");
     assert_eq!((event.spi.0, event.source), (pair::SPI_V4, pair.left.v4));
-    // Usually none: only a very busy machine takes seconds for this.
+    // Further events are expected only if a busy machine took over a second to get here.
     let more = std::iter::from_fn(|| events.try_recv().ok()).count();
     assert!(more as u64 <= seconds, "{more} more in {seconds} s");
 }

@@ -1,4 +1,5 @@
-//! Two network namespaces joined by a cable, a packet path with a fixed key in each.
+//! Test fixture: two network namespaces joined by a veth pair, each running a data path with static
+//! keys.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -19,14 +20,14 @@ use gm_sidecar::datapath::{self, Config, Handle};
 use nix::sched::{CloneFlags, setns};
 use test_support::wait_until;
 
-/// How long anything here may take.
+/// Timeout for every wait in these tests.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const SPI_V4: u32 = 0x6006_0004;
 pub(crate) const SPI_V6: u32 = 0x6006_0006;
-/// Of sockets that go past the packet path.
+/// Mark of sockets whose packets bypass the data path.
 pub(crate) const MARK: u32 = 0x4356;
 
-/// How the two ends talk.
+/// Data path settings for both hosts.
 #[derive(Clone, Copy)]
 pub(crate) struct Manner {
     pub(crate) encapsulation: Encapsulation,
@@ -39,7 +40,7 @@ impl Default for Manner {
     fn default() -> Self {
         Self {
             encapsulation: Encapsulation::Udp,
-            // As long as a busy machine may hold a packet up.
+            // Use a generous time window, because a busy machine may delay packets.
             anti_replay: AntiReplay::time(LIMIT),
             link_mtu: 1500,
             queues: Queues::ONE,
@@ -55,7 +56,7 @@ pub(crate) struct End {
     sender: u32,
 }
 
-/// Both ends; everything vanishes when dropped.
+/// Two connected test hosts. Their namespaces are deleted on drop.
 pub(crate) struct Pair {
     pub(crate) left: End,
     pub(crate) right: End,
@@ -64,7 +65,7 @@ pub(crate) struct Pair {
     _scene: Scene,
 }
 
-/// The namespaces by themselves.
+/// Names of the two network namespaces, which are deleted on drop.
 struct Scene(String, String);
 
 impl Drop for Scene {
@@ -75,7 +76,7 @@ impl Drop for Scene {
     }
 }
 
-/// A pair, its data plane installed at both ends.
+/// Creates two connected hosts and installs the data plane on both.
 pub(crate) fn pair(manner: Manner) -> Pair {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -94,7 +95,7 @@ pub(crate) fn pair(manner: Manner) -> Pair {
         started: Instant::now(),
         _scene: scene,
     };
-    // The kernel connects it some time after both ends came up, and loses what is sent before.
+    // The veth link gets carrier shortly after both ends are up. Packets sent before that are lost.
     for end in [&pair.left, &pair.right] {
         wait_until("the cable to be connected", || {
             let shown = end.command("ip link show eth0").output().expect("ip runs");
@@ -152,7 +153,7 @@ fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {
 }
 
 impl Pair {
-    /// Installs the data plane at both ends, after `change` had its way with each.
+    /// Installs the data plane on both hosts, after applying `change` to each copy.
     pub(crate) fn install(&self, change: impl Fn(&mut DataPlane)) {
         for end in [&self.left, &self.right] {
             let mut plane = self.plane(end.sender);
@@ -222,7 +223,7 @@ impl Pair {
 }
 
 impl End {
-    /// Packets dropped here for `reason`.
+    /// Returns the number of packets that this host dropped for `reason`.
     pub(crate) fn drops(&self, reason: DropReason) -> u64 {
         self.handle
             .counters()
@@ -232,20 +233,20 @@ impl End {
             .map_or(0, |(_, count)| *count)
     }
 
-    /// Every reason with a count that is not zero.
+    /// Returns all non-zero drop counters.
     pub(crate) fn all_drops(&self) -> Vec<(DropReason, u64)> {
         let drops = self.handle.counters().drops.into_iter();
         drops.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Takes all keys and rules away from this end.
+    /// Removes all SAs and rules from this host.
     pub(crate) fn install_nothing(&self) {
         self.handle
             .install(DataPlane::default())
             .expect("an empty data plane is sound");
     }
 
-    /// A command inside, ready to run.
+    /// Builds a command that runs in this host's network namespace.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new("ip");
         command

@@ -1,4 +1,4 @@
-//! Several queues share the work; every flow keeps its order, and every packet arrives once.
+//! Tests that multiple queues share the load, keep each flow in order and deliver each packet once.
 
 use std::net::UdpSocket;
 
@@ -16,7 +16,8 @@ const DATAGRAMS: u32 = 200;
 fn four_queues(encapsulation: Encapsulation) -> Pair {
     pair(Manner {
         encapsulation,
-        // Without a window a packet that two queues take would arrive twice.
+        // Disable anti-replay, so that a packet received by two queues would show up as a
+        // duplicate.
         anti_replay: AntiReplay::NONE,
         queues: Queues::new(4).expect("a power of two"),
         ..Manner::default()

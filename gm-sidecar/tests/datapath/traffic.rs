@@ -1,4 +1,4 @@
-//! Real traffic between the two ends.
+//! Generates real traffic between the two test hosts.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::pair::{End, LIMIT};
 
-/// Part of every payload; must never be readable on the cable.
+/// Marker in every payload that must never be visible on the wire.
 pub(crate) const SECRET: &[u8] = b"the quick brown fox is confidential";
 
 fn pattern(length: usize) -> Vec<u8> {
@@ -20,12 +20,13 @@ fn pattern(length: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Three pings with so many octets, all answered.
+/// Sends three pings with a payload of the given size and asserts that `ping` succeeds.
 pub(crate) fn ping(from: &End, to: IpAddr, octets: usize) {
     ping_with(from, to, &format!("-s {octets}"));
 }
 
-/// Three pings with this traffic class, all answered. The kernel answers with the class that it received.
+/// Sends three pings with traffic class `class` and asserts that `ping` succeeds. The kernel copies
+/// the received class into its replies.
 pub(crate) fn ping_with_class(from: &End, to: IpAddr, class: u8) {
     ping_with(from, to, &format!("-Q {class:#04x}"));
 }
@@ -39,11 +40,12 @@ fn ping_with(from: &End, to: IpAddr, option: &str) {
     assert!(status.success(), "{to} answers");
 }
 
-/// Sends `octets` to a listener at the other end and compares what arrives.
+/// Sends the given number of bytes over TCP and asserts that they arrive intact.
 pub(crate) fn tcp(from: &End, to: &End, address: IpAddr, octets: usize) {
     let listener = to.within(|| TcpListener::bind((address, 0)).expect("a listener"));
     let target = listener.local_addr().expect("bound");
-    // Holds for `accept` too: who never comes must not be waited for.
+    // The read timeout also applies to `accept`, so the test cannot hang if the client never
+    // connects.
     socket2::SockRef::from(&listener)
         .set_read_timeout(Some(LIMIT))
         .expect("a time-out");
@@ -68,7 +70,8 @@ pub(crate) fn tcp(from: &End, to: &End, address: IpAddr, octets: usize) {
     });
 }
 
-/// Connects. For a moment after a device with several queues came up the kernel knows no way for connections.
+/// Connects to `target`, retrying on `NetworkUnreachable`. The kernel briefly has no route after a
+/// multi-queue device comes up.
 fn connect(target: SocketAddr) -> TcpStream {
     let start = Instant::now();
     loop {
@@ -83,7 +86,7 @@ fn connect(target: SocketAddr) -> TcpStream {
     }
 }
 
-/// Sends `count` datagrams, each answered before the next.
+/// Sends `count` UDP datagrams, waiting for each to be echoed before sending the next.
 pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, count: usize) {
     let server = to.within(|| UdpSocket::bind((address, 0)).expect("a socket"));
     let target = server.local_addr().expect("bound");
@@ -111,7 +114,8 @@ pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, co
     }
 }
 
-/// Sends one datagram to a group that the other end has joined, on the cable and behind the TUN.
+/// Sends one multicast datagram and asserts that it reaches `to`, which joins the group on both
+/// `eth0` and the TUN device.
 pub(crate) fn multicast(from: &End, to: &End) {
     let group = Ipv4Addr::new(239, 7, 7, 7);
     let receiver = to.within(|| {
@@ -128,7 +132,8 @@ pub(crate) fn multicast(from: &End, to: &End) {
     });
     receiver.set_read_timeout(Some(LIMIT)).expect("a time-out");
     from.within(|| {
-        // Bound to an address, it would leave through that address's interface whatever the routes say.
+        // Bind to the wildcard address. With a specific address, multicast would leave through that
+        // address's interface regardless of the routes.
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
         socket.set_multicast_ttl_v4(4).expect("a hop limit");
         socket.set_multicast_loop_v4(false).expect("no loop");

@@ -1,12 +1,12 @@
-//! What is closed stays closed: when a start is in vain, when somebody removes the rules, and when the member is to be
-//! cleaned away while it runs.
+//! Tests that fail-close protection survives a failed start, a flushed ruleset, and `cleanup` while
+//! the member is running.
 
 use test_support::wait_until;
 
 use super::namespace::{Member, Namespace};
 use super::{CONFIG, drop_rules, scene, scene_with};
 
-/// Runs the member, which cannot start, and answers what it says.
+/// Runs the member, asserts that it fails to start, and returns its stderr.
 fn start_in_vain(namespace: &Namespace, member: &Member) -> String {
     let refused = member.run(namespace, "run");
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
@@ -56,7 +56,7 @@ fn a_first_start_in_vain_closes_what_it_cannot_name() {
             rules.contains("udp dport 9-9"),
             "what may be clear may: {rules}"
         );
-        // The right file brings the right rules.
+        // A corrected configuration replaces the fallback rules.
         member.edit(wrong, right);
         let _process = member.start(&namespace);
         wait_until("the member to listen", || member.socket().exists());
@@ -116,7 +116,8 @@ fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
-    // The regular looks alone would take minutes for these, longer than anything is waited for.
+    // Periodic checks alone would need minutes for 40 flushes and exceed the timeout, so this
+    // requires event-driven restores.
     let mut flushed = 0;
     wait_until("rules flushed forty times to be back each time", || {
         if rules(&namespace, &member).contains("closed_outbound\" drop") {

@@ -1,4 +1,4 @@
-//! A member that is told from which of its interfaces it registers.
+//! Tests registration from a configured `localInterface`.
 
 use test_support::wait_until;
 
@@ -29,6 +29,7 @@ fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_addre
         member.status(&namespace).contains(missing)
     });
     inside("ip address add 10.98.0.1/32 dev wan0");
-    // The routes lead to the key server by the other interface, and would choose its address.
+    // The route to the key server uses `eth0`, so the kernel would otherwise select that
+    // interface's address.
     assert_eq!(namespace.neighbour_hears().to_string(), "10.98.0.1");
 }

@@ -1,5 +1,5 @@
-//! The real program in a network namespace of its own: firewall rules before everything, whatever happens to the process,
-//! and nothing left after clean-up. Needs root.
+//! Runs the `gm-sidecar` binary in its own network namespace. Checks that the firewall is installed
+//! first, outlives the process and is fully removed by `cleanup`. Requires root.
 
 mod check;
 mod keeping_closed;
@@ -29,7 +29,7 @@ groups:
   authentication: { preSharedKeyFile: psk.key }
 "#;
 
-/// A namespace with a neighbour that answers pings, and a member's files.
+/// Creates a member's files and a namespace with a neighbour that responds to pings.
 fn scene(name: &str) -> (Namespace, Member) {
     scene_with(name, CONFIG)
 }
@@ -48,7 +48,7 @@ fn drop_rules(namespace: &Namespace, member: &Member) -> bool {
 #[ignore = "needs root"]
 fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
     let (namespace, member) = scene("gvt-survive");
-    // The first packet may be lost while the cable comes up.
+    // The first packet may be lost while the veth link comes up.
     wait_until("the scene to work", || namespace.reaches_neighbour());
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
@@ -103,7 +103,8 @@ fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
     assert!(!namespace.reaches_neighbour());
     assert!(!namespace.succeeds(&["ip", "link", "show", "getvpn0"]));
     assert!(!member.socket().exists());
-    // Not by firewall rules alone: others flush them, and nobody is there to put them back.
+    // Routes must also block traffic, because the member is no longer running to restore a flushed
+    // ruleset.
     assert!(namespace.succeeds(&["nft", "flush", "ruleset"]));
     assert!(!namespace.reaches_neighbour());
     assert!(member.run(&namespace, "cleanup").status.success());
@@ -118,7 +119,7 @@ fn removed_drop_rules_are_put_back() {
     wait_until("the member to listen", || member.socket().exists());
     assert!(namespace.succeeds(&["nft", "delete", "table", "inet", &member.table()]));
     wait_until("the rules to come back", || drop_rules(&namespace, &member));
-    // An emptied table is as bad as none.
+    // A flushed table must be restored just like a deleted table.
     assert!(namespace.succeeds(&["nft", "flush", "table", "inet", &member.table()]));
     wait_until("the emptied rules to come back", || {
         namespace
@@ -135,7 +136,7 @@ fn removed_routing_rules_are_put_back() {
     let (namespace, member) = scene("gvt-rules");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    // It answers when its rules are in force.
+    // Wait for a status response, which the member sends only after installing its rules.
     drop(member.status(&namespace));
     let own = || -> Vec<String> {
         let rules = namespace.output(&["ip", "rule"]);
@@ -215,7 +216,8 @@ fn what_another_tunnel_sends_is_dropped_before_registration_and_the_check_names_
 
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    // It answers when its rules are final: the monitor takes those that come later for others.
+    // Wait for a status response, which means that the rules are final. `nft monitor` misidentifies
+    // rules installed after it starts.
     member.status(&namespace);
     let mark = "table inet traced { chain output { type filter hook output priority -300; udp dport 1194 meta nftrace set 1; }; }";
     assert!(namespace.succeeds(&["nft", mark]));
@@ -240,13 +242,14 @@ fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_b
     let member = Member::new("gvt-order", &format!("{config}{own}\n"));
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    // It answers when its rules are final: the monitor takes those that come later for others.
+    // Wait for a status response, which means that the rules are final. `nft monitor` misidentifies
+    // rules installed after it starts.
     member.status(&namespace);
     let marks = "table inet traced { chain output { type filter hook output priority -300; \
                  udp dport { 9, 10 } meta nftrace set 1; }; }";
     assert!(namespace.succeeds(&["nft", marks]));
     let trace = namespace.trace();
-    // Port 10 is in both lists, port 9 in the second one only.
+    // Port 10 is in both `bypass` and `allowClear`. Port 9 is only in `allowClear`.
     for (port, list) in [(10, "dport 10-10 "), (9, "dport 9-10 ")] {
         let destination = format!("echo > /dev/udp/10.99.0.1/{port}");
         let mut verdict = None;
@@ -263,5 +266,5 @@ fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_b
     process.wait().expect("its end");
 }
 
-/// How long anything here may take.
+/// Timeout for every wait in these tests.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! A network namespace with a neighbour, and a member's files; both vanish when dropped.
+//! Test fixtures: a network namespace with a neighbour, and a member's files. Both are deleted on
+//! drop.
 
 use std::fs::File;
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -13,7 +14,7 @@ use test_support::wait_until;
 
 use super::LIMIT;
 
-/// The namespace of the member, joined by a cable to one where a neighbour answers.
+/// The member's network namespace, connected to a neighbour's namespace by a veth pair.
 pub(crate) struct Namespace {
     name: String,
     neighbour: String,
@@ -65,29 +66,29 @@ impl Namespace {
         output.status.success()
     }
 
-    /// A TCP port of its loopback interface that this process serves.
+    /// Binds a TCP listener on the namespace's loopback interface.
     pub(crate) fn listen_on_loopback(&self) -> TcpListener {
         self.inside(|| TcpListener::bind("127.0.0.1:0").expect("a port"))
     }
 
-    /// Whether a ping gets an answer within a second.
+    /// Returns whether the neighbour responds to a ping within a second.
     pub(crate) fn reaches_neighbour(&self) -> bool {
         self.succeeds(&["ping", "-c", "1", "-W", "1", "10.99.0.1"])
     }
 
-    /// A command in the neighbour's namespace.
+    /// Builds a command that runs in the neighbour's namespace.
     pub(crate) fn at_neighbour(&self, words: &[&str]) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.neighbour]).args(words);
         command
     }
 
-    /// Does something on a thread inside.
+    /// Runs `work` on a thread in the member's namespace.
     pub(crate) fn inside<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
         on_thread_in(&self.name, act)
     }
 
-    /// Lets the neighbour send a datagram from one of its addresses to port 848 of a multicast address.
+    /// Sends a datagram from the neighbour's address `source` to port 848 of the multicast `group`.
     pub(crate) fn neighbour_sends(&self, source: IpAddr, group: IpAddr) {
         on_thread_in(&self.neighbour, || {
             let socket = UdpSocket::bind((source, 0)).expect("a socket");
@@ -95,7 +96,7 @@ impl Namespace {
         });
     }
 
-    /// Where the next datagram for the neighbour's port 848 comes from.
+    /// Waits for a datagram on the neighbour's port 848 and returns its source address.
     pub(crate) fn neighbour_hears(&self) -> IpAddr {
         on_thread_in(&self.neighbour, || {
             let socket = UdpSocket::bind("10.99.0.1:848").expect("a socket");
@@ -105,7 +106,7 @@ impl Namespace {
         })
     }
 
-    /// Begins to write down what the kernel does with packets that are marked for it.
+    /// Starts `nft monitor trace`, which records the packets that have `nftrace` set.
     pub(crate) fn trace(&self) -> Trace {
         let file = tempfile::NamedTempFile::new().expect("temporary file");
         let output = file.reopen().expect("temporary file");
@@ -133,7 +134,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Only a thread made for it moves there.
+/// Runs `work` on a new thread in `namespace`. The calling thread's namespace does not change.
 fn on_thread_in<T: Send>(namespace: &str, act: impl FnOnce() -> T + Send) -> T {
     let inside = File::open(format!("/run/netns/{namespace}")).expect("a namespace");
     std::thread::scope(|scope| {
@@ -145,21 +146,22 @@ fn on_thread_in<T: Send>(namespace: &str, act: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// The way of packets through the kernel's rules.
+/// A running `nft monitor trace` and its output file.
 pub(crate) struct Trace {
     _monitor: Running,
     file: tempfile::NamedTempFile,
 }
 
 impl Trace {
-    /// The rule of `chain` that decided on a UDP packet to `port`, and its verdict.
+    /// Returns the trace line with the rule of `chain` that matched a UDP packet to `port`,
+    /// including its verdict.
     pub(crate) fn verdict(&self, chain: &str, port: u16) -> Option<String> {
         let text = std::fs::read_to_string(self.file.path()).expect("temporary file");
-        // The last line may be written in part.
+        // Ignore the last line, which may be incomplete.
         let (text, _) = text.rsplit_once('\n')?;
         let (sent, of_chain) = (format!("udp dport {port} "), format!(" {chain} rule "));
         let mut packets = text.lines().filter(|line| line.contains(&sent));
-        // Of a packet the kernel may have told a part.
+        // A packet's trace may be incomplete, so try each matching packet.
         packets.find_map(|packet| {
             let id = packet.split_whitespace().nth(2)?;
             let of_packet = format!("trace id {id} ");
@@ -170,7 +172,7 @@ impl Trace {
     }
 }
 
-/// Files of a member, in a folder of their own.
+/// A member's configuration and key files, in a temporary directory.
 pub(crate) struct Member {
     name: String,
     folder: tempfile::TempDir,
@@ -199,7 +201,7 @@ impl Member {
         format!("getvpn_{}", self.name)
     }
 
-    /// Changes words of the configuration file.
+    /// Replaces `from` with `to` in the configuration file.
     pub(crate) fn edit(&self, from: &str, to: &str) {
         let text = std::fs::read_to_string(self.path("member.yaml")).expect("a file");
         assert!(text.contains(from), "{text}");
@@ -215,7 +217,7 @@ impl Member {
         self.start_with(namespace, &[])
     }
 
-    /// The same with environment variables.
+    /// Starts the member with additional environment variables.
     pub(crate) fn start_with(&self, namespace: &Namespace, variables: &[(&str, &str)]) -> Running {
         let mut command = self.command(namespace, "run");
         command.envs(variables.iter().copied());
@@ -223,21 +225,22 @@ impl Member {
         Running(command.spawn().expect("the program"))
     }
 
-    /// Runs one command of the program to its end.
+    /// Runs a `gm-sidecar` subcommand to completion.
     pub(crate) fn run(&self, namespace: &Namespace, command: &str) -> Output {
         self.command(namespace, command)
             .output()
             .expect("the program")
     }
 
-    /// The same for somebody who sits at a terminal.
+    /// Runs a subcommand with a pseudo-terminal as stdin.
     pub(crate) fn run_at_terminal(&self, namespace: &Namespace, command: &str) -> Output {
         let terminal = openpty(None, None).expect("a terminal");
         let mut program = self.command(namespace, command);
         program.stdin(terminal.slave).output().expect("the program")
     }
 
-    /// Runs it while nobody reads what it says, as after `head`, and tells how it ended.
+    /// Runs a subcommand with a closed pipe as stdout, as after `| head`, and returns its exit
+    /// status.
     pub(crate) fn run_unheard(&self, namespace: &Namespace, command: &str) -> ExitStatus {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
@@ -245,7 +248,7 @@ impl Member {
         program.stdout(writer).status().expect("the program")
     }
 
-    /// Starts the member where `nft` cannot be run, which is so for this process alone.
+    /// Runs the member with `nft` hidden by a bind mount that affects only that process.
     pub(crate) fn run_without_nft(&self, namespace: &Namespace) -> Output {
         let hidden = "mount --bind /dev/null /usr/sbin/nft && exec \"$0\" run --config \"$1\"";
         let mut command = namespace.command("sh");
@@ -253,7 +256,7 @@ impl Member {
         command.arg(self.path("member.yaml")).output().expect("sh")
     }
 
-    /// How the member in `namespace` says that it is. One that has just started may take a moment to answer.
+    /// Returns the output of `gm-sidecar status`, retrying while the member starts.
     pub(crate) fn status(&self, namespace: &Namespace) -> String {
         let mut said = String::new();
         wait_until("the member to say how it is", || {
@@ -264,7 +267,7 @@ impl Member {
         said
     }
 
-    /// The same for programs.
+    /// Returns the member's status as JSON, retrying while the member starts.
     pub(crate) fn report(&self, namespace: &Namespace) -> serde_json::Value {
         let mut report = serde_json::Value::Null;
         wait_until("the member to say how it is", || {
@@ -279,7 +282,8 @@ impl Member {
         report
     }
 
-    /// SIGTERM; `ip netns exec` has become the program, so its process id is the program's.
+    /// Sends SIGTERM to the member. `ip netns exec` execs the binary, so the child's PID is the
+    /// member's PID.
     pub(crate) fn terminate(&self, process: &Child) {
         let id = Pid::from_raw(i32::try_from(process.id()).expect("a process id"));
         kill(id, Signal::SIGTERM).expect("it runs");
@@ -298,7 +302,7 @@ impl Member {
     }
 }
 
-/// The program while it runs; it ends with the test, however that ends.
+/// A child process that is killed on drop, even if the test panics.
 pub(crate) struct Running(Child);
 
 impl Running {
@@ -323,7 +327,7 @@ impl std::ops::DerefMut for Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

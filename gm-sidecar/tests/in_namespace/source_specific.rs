@@ -1,4 +1,5 @@
-//! Multicast rekeys of the key servers only: what a member asks the network for, and what reaches it.
+//! Tests source-specific multicast for rekeys: the member's IGMP and MLD reports, and the filtering
+//! of other senders.
 
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +11,8 @@ use test_support::wait_until;
 use super::namespace::{Namespace, Running};
 use super::{LIMIT, scene};
 
-/// A multicast address, a key server, somebody else, and the fields in which tshark shows a report of its listeners: kind of
-/// record, multicast address, sources.
+/// Test case: multicast group, key server address, another sender's address, and the tshark fields
+/// for a membership report's record type, group and sources.
 type Family = (&'static str, &'static str, &'static str, [&'static str; 3]);
 
 const FAMILIES: [Family; 2] = [
@@ -94,8 +95,8 @@ fn a_member_asks_for_rekeys_of_its_key_servers_and_hears_nobody_else_at_their_ad
     }
 }
 
-/// Whether a report asks for packets of `source` alone to `group`. It may say more: the kernel puts what it has to say at one
-/// time into one report.
+/// Returns whether a membership report joins `group` for `source` only. The report may have other
+/// records, because the kernel batches them.
 fn joins(report: &str, group: &str, source: &str) -> bool {
     let fields: Vec<Vec<&str>> = report
         .split('\t')
@@ -112,7 +113,7 @@ fn split(words: &str) -> Vec<&str> {
     words.split(' ').collect()
 }
 
-/// Writes what crosses the cable into `file`; listens when this returns.
+/// Starts capturing `eth0` into `file` and waits until tcpdump is listening.
 fn capture(namespace: &Namespace, file: &tempfile::NamedTempFile) -> Running {
     let mut command = namespace.command("tcpdump");
     command.args(split("-Z root -i eth0 -n -U --immediate-mode -w"));

@@ -1,4 +1,5 @@
-//! What others change around a member that runs: the kernel tells it, and it does not look without a reason.
+//! Tests that a running member reacts to external network changes through kernel events, without
+//! needless polling.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -13,14 +14,14 @@ fn what_others_change_in_the_network_is_set_right() {
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
-    // The first of its rules, which is deleted first.
+    // Watch the member's first routing rule, which is the rule that `ip rule delete` removes.
     let own = || namespace.output(&["ip", "rule"]).contains("fwmark 0x47");
     wait_until("its rules", own);
     let strict = "net.ipv4.conf.eth0.rp_filter";
     let mut changed = 0;
     wait_until("each change to be set right", || {
         if own() && namespace.output(&["sysctl", "-n", strict]).trim() != "1" {
-            // As `sysctl --system` and the start of systemd-networkd do.
+            // Simulate `sysctl --system` and a start of systemd-networkd.
             assert!(namespace.succeeds(&["sysctl", "-qw", &format!("{strict}=1")]));
             for table in ["7848", "7850", "7851"] {
                 namespace.succeeds(&["ip", "route", "flush", "table", table]);
@@ -40,7 +41,7 @@ fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
     assert!(namespace.succeeds(&["ip", "link", "delete", "getvpn0"]));
-    // Whoever started it starts it again.
+    // The member exits with an error so that its supervisor restarts it.
     assert_eq!(process.wait().expect("its end").code(), Some(1));
     assert!(drop_rules(&namespace, &member));
     assert!(!namespace.reaches_neighbour());

@@ -1,4 +1,4 @@
-//! What a collector of traces gets of a real member.
+//! Tests the OpenTelemetry traces that a member process exports.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use test_support::collector::{Collector, stated};
 #[test]
 #[ignore = "needs root"]
 fn an_attempt_to_register_is_traced_by_a_thread_without_more_privileges() {
-    // There is no route to this key server, so that the attempt ends at once.
+    // There is no route to this key server, so the registration attempt fails immediately.
     let config = CONFIG.replace("10.99.0.1:848", "10.98.0.1:848");
     let (namespace, member) = scene_with("gvt-traces", &config);
     let mut collector = Collector::at(namespace.listen_on_loopback());
@@ -26,7 +26,7 @@ fn an_attempt_to_register_is_traced_by_a_thread_without_more_privileges() {
     let mut capabilities = BTreeSet::new();
     for thread in std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("it runs") {
         let status = std::fs::read_to_string(thread.expect("a thread").path().join("status"));
-        // A thread may have ended since.
+        // Ignore read errors, because a thread may have exited since it was listed.
         for line in status.unwrap_or_default().lines() {
             if let Some(name) = line.strip_prefix("Name:\t") {
                 names.insert(name.to_owned());

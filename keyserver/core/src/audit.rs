@@ -1,4 +1,4 @@
-//! What a key server did and refused.
+//! Audit events: the actions that a key server took and the requests that it rejected.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use gikev2::responder::RejectReason;
 
 use crate::state::command::RekeyReason;
 
-/// Something worth an audit record. `group` is the name of a group, `remote` where a peer spoke from.
+/// An event for the audit log. In all variants, `group` is the group name and `remote` is the
+/// peer's source address.
 #[derive(Debug)]
 pub enum AuditEvent {
     Registered {
@@ -16,97 +17,103 @@ pub enum AuditEvent {
         registration_id: u64,
         remote: SocketAddr,
         sender_ids: Vec<u32>,
-        /// Whether it speaks GDOI.
+        /// Whether the member registered over GDOI.
         gdoi: bool,
     },
-    /// A member registered although nothing could be committed: it holds traffic keys, and registers again when there is a
-    /// quorum.
+    /// A member registered while there was no Raft quorum. The member holds traffic keys and
+    /// re-registers once the quorum is restored.
     RegisteredWithoutQuorum {
         group: String,
         identity: String,
         remote: SocketAddr,
         sender_ids: Vec<u32>,
     },
-    /// No quorum was reached for longer than a change of the primary takes.
+    /// The Raft quorum has been unavailable for longer than a normal failover takes.
     QuorumLost,
-    /// There is a quorum again after [`Self::QuorumLost`].
+    /// The Raft quorum is available again after [`Self::QuorumLost`].
     QuorumRestored {
-        /// Members that registered without one, and register again now.
+        /// Number of members that registered without a quorum and now re-register.
         members: usize,
     },
-    /// This machine stood still, or its wall clock was set forward: members may count another time than this key server.
+    /// This host was suspended, or its wall clock jumped forward. The members' pseudotime may now
+    /// differ from this key server's.
     StoodStill {
-        /// For how long, at least.
+        /// Lower bound on the length of the suspension.
         stood: Duration,
     },
-    /// All keys of a group were replaced, because the stored state may have come from an old snapshot.
+    /// All keys of a group were replaced, because the stored state may have come from an old
+    /// snapshot.
     KeysReset { group: String },
     /// This key server evicts an identity again, because the other key servers lost the eviction.
     EvictionRepeated { group: String, identity: String },
-    /// A member counts a later time than this key server, which is therefore told to all by a rekey.
+    /// A member's pseudotime is ahead of this key server's. A rekey follows to resynchronise all
+    /// members.
     MemberAhead {
         group: String,
         registration_id: u64,
         ahead: Duration,
     },
-    /// A registration was refused.
+    /// A registration was denied.
     Refused {
-        /// Name of the group, or its number when there is none of it.
+        /// Name of the group, or the requested group ID if the group does not exist.
         group: String,
         identity: String,
         remote: SocketAddr,
         cause: RefusalCause,
     },
-    /// A stock IKEv2 peer authenticated; it is in no group.
+    /// A plain IKEv2 peer authenticated without joining a group.
     Authenticated {
         identity: String,
         remote: SocketAddr,
     },
-    /// A message was rejected before any decision about a group.
+    /// An IKEv2 message was rejected before group authorisation.
     Rejected {
-        /// Where it came from; not proven for anything.
+        /// Source address of the message. Not authenticated.
         remote: SocketAddr,
-        /// The identity it claimed, if it got that far.
+        /// The identity that the peer claimed, if the exchange got that far.
         identity: Option<String>,
         reason: RejectReason,
     },
-    /// The same for a message of GDOI.
+    /// A GDOI message was rejected before group authorisation.
     RejectedGdoi {
-        /// Where it came from; not proven for anything.
+        /// Source address of the message. Not authenticated.
         remote: SocketAddr,
-        /// The identity that was proven, if it got that far.
+        /// The peer's authenticated identity, if the exchange got that far.
         identity: Option<String>,
         reason: gdoi::responder::RejectReason,
     },
-    /// A member leaves, as it says itself or an administrator says for it; its removal follows.
+    /// A member is leaving the group, as reported by the member or by an administrator. The member
+    /// is removed next.
     Left {
         group: String,
         identity: String,
         remote: SocketAddr,
-        /// Whether it cannot use the group's policy (NO_PROPOSAL_CHOSEN, RFC 9838 §2.3.2).
+        /// Whether the member left because it cannot use the group's policy (NO_PROPOSAL_CHOSEN,
+        /// RFC 9838 §2.3.2).
         policy_unusable: bool,
     },
-    /// The certificate that a member registered with has ended, and it has not registered with another: it is taken out.
+    /// A member is being removed because its certificate expired before it re-registered with a new
+    /// certificate.
     CertificateEnded {
         group: String,
         identity: String,
-        /// Where it was reached.
+        /// The member's last known address.
         remote: SocketAddr,
     },
-    /// Members are out of the group: they left, or did not acknowledge for too long.
+    /// Members were removed from the group because they left or stopped acknowledging rekeys.
     Removed {
         group: String,
         registration_ids: Vec<u64>,
     },
-    /// Keys changed and members are told.
+    /// A rekey was committed and is being sent to the members.
     Rekeyed {
         group: String,
         reason: RekeyReason,
         message_id: u32,
-        /// Members it is sent to.
+        /// Number of members that the rekey is sent to.
         members: u32,
         datagrams: usize,
-        /// Identities of the members that it excludes.
+        /// Identities of the members that the rekey excludes.
         evicted: Vec<String>,
     },
     /// A member acknowledged a rekey.
@@ -115,23 +122,23 @@ pub enum AuditEvent {
         registration_id: u64,
         message_id: u32,
     },
-    /// Delivery of a rekey is over.
+    /// Delivery of a rekey has finished.
     Delivered {
         group: String,
         message_id: u32,
-        /// Members it was sent to.
+        /// Number of members that the rekey was sent to.
         addressed: u32,
-        /// Those that did not acknowledge though they can.
+        /// Number of members that support acknowledgements but did not acknowledge the rekey.
         silent: u32,
-        /// Whether this key server delivered it, since it started.
+        /// Whether this key server process delivered the rekey.
         own: bool,
     },
-    /// A rekey could not be planned; it is tried again.
+    /// Planning a rekey failed and will be retried.
     PlanFailed {
         group: String,
         error: crate::error::PlanError,
     },
-    /// A group needs a signing key: make one and hand it to
+    /// A group needs a signing key. The caller must generate the key and pass it to
     /// [`KeyServer::handle_signing_key`](crate::server::KeyServer::handle_signing_key).
     SigningKeyNeeded {
         group_id: u32,
@@ -140,15 +147,16 @@ pub enum AuditEvent {
     },
 }
 
-/// Why a registration was refused.
+/// The reason for rejecting a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RefusalCause {
     #[error("there is no such group")]
     Group,
-    /// The member names its group by an address, a name or a text (RFC 9838 §4.2).
+    /// The member identified its group by an address, a name or a string instead of a numeric ID
+    /// (RFC 9838 §4.2).
     #[error("groups have numbers here: the member must name its group by a key ID of four octets")]
     GroupName,
-    /// The policy's identity patterns do not name the member.
+    /// The member's identity matches none of the policy's identity patterns.
     #[error("the identity is not authorised for the group")]
     Identity,
     /// The member's address is not in the policy's networks.
@@ -158,23 +166,26 @@ pub enum RefusalCause {
     Evicted,
     #[error("the group does not accept the algorithms that protect the registration")]
     Proposal,
-    /// The member speaks G-IKEv2 to a group of GDOI only, or GDOI to a group without it.
+    /// The member used G-IKEv2 for a GDOI-only group, or GDOI for a group that does not enable
+    /// GDOI.
     #[error("the group does not admit the member's protocol; see registration.gdoi")]
     Protocol,
     #[error("the member does not support the group's algorithms")]
     Capabilities,
-    /// The group sends ESP in UDP, and the member is a third party's, which G-IKEv2 cannot tell so (RFC 9838 §4.4.2).
+    /// The group uses UDP-encapsulated ESP, which standard G-IKEv2 cannot signal to a third-party
+    /// member (RFC 9838 §4.4.2).
     #[error("the group encapsulates ESP in UDP, which third-party members cannot be told")]
     Encapsulation,
-    /// Packets of the group carry a pseudotime, and the member is a third party's.
+    /// The group uses time-based anti-replay, which standard G-IKEv2 cannot signal to a third-party
+    /// member.
     #[error("the group uses time-based anti-replay, which third-party members cannot be told")]
     AntiReplay,
-    /// Rekeys of the group are unicast, and the member is a third party's, which G-IKEv2 can only tell of a multicast address
-    /// (RFC 9838 §4.4.2).
+    /// The group uses unicast rekeys, but standard G-IKEv2 can only signal a multicast rekey
+    /// address to a third-party member (RFC 9838 §4.4.2).
     #[error("the group sends rekeys by unicast, which third-party members cannot be told")]
     RekeyTransport,
-    /// A security association protects more than one pair of selectors can say, and the member is a third party's (RFC 9838
-    /// §4.4.2).
+    /// The rules of an SA need more than one pair of traffic selectors, which standard G-IKEv2
+    /// cannot signal to a third-party member (RFC 9838 §4.4.2).
     #[error(
         "a security association has several Permit rules or port ranges, which third-party members cannot be told"
     )]
@@ -185,10 +196,10 @@ pub enum RefusalCause {
     TooOften,
     #[error("no quorum of key servers can be reached")]
     NoQuorum,
-    /// Sender-IDs are used up; a new epoch is on its way.
+    /// The Sender-IDs of this epoch are exhausted. A new epoch starts shortly.
     #[error("the Sender-IDs of this epoch are used up")]
     SenderIds,
-    /// The group has no place left.
+    /// The group has reached its maximum number of members.
     #[error("the group is full")]
     Full,
     #[error("the registration was not committed in time")]

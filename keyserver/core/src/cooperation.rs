@@ -1,42 +1,44 @@
-//! Who among the cooperative key servers should be primary. The consensus decides who is; this decides whether to
-//! ask it for somebody else.
+//! Selects the preferred primary among the key servers. Raft elects the leader, and this module
+//! decides whether to request a leader transfer.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-/// A key server as the primary sees it.
+/// The primary's view of one key server in the Raft cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct View {
-    /// Its node in the consensus.
+    /// Raft node ID.
     pub node: u64,
-    /// 1 to 100; the highest should be primary.
+    /// Priority from 1 to 100. The key server with the highest priority is the preferred primary.
     pub priority: u8,
-    /// Address that breaks ties: the highest wins.
+    /// Tie-breaker for equal priorities: the highest address wins.
     pub address: IpAddr,
     pub voter: bool,
-    /// Whether it answers and has every committed entry.
+    /// Whether the key server is responsive and has every committed log entry.
     pub caught_up: bool,
 }
 
-/// What a key server does that was just elected.
+/// The decision of a newly elected Raft leader on whether to transfer leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Succession {
     Keep,
-    /// It hands leadership to this node.
+    /// Transfer leadership to the node with this ID.
     HandTo(u64),
-    /// It waits for one that should lead and is not there yet.
+    /// Wait for a preferred key server that has not caught up yet.
     Wait,
 }
 
-/// The key servers that may be primary, the preferred one first: by priority, then by address.
+/// Returns the Raft voters, most preferred first: by priority, then by address.
 fn preference(views: &[View]) -> Vec<&View> {
     let mut voters: Vec<&View> = views.iter().filter(|view| view.voter).collect();
     voters.sort_by_key(|view| Reverse((view.priority, view.address)));
     voters
 }
 
-/// What `own` does after its election. With patience it waits for one that would be preferred; without, only those that are
-/// caught up count.
+/// Decides whether the newly elected leader `own_node` transfers leadership.
+///
+/// With `wait_for_preferred`, the leader waits for a preferred key server to catch up. Otherwise
+/// only key servers that have caught up are considered.
 pub fn succession(views: &[View], own: u64, patient: bool) -> Succession {
     for view in preference(views) {
         if view.node == own {
@@ -52,7 +54,7 @@ pub fn succession(views: &[View], own: u64, patient: bool) -> Succession {
     Succession::Keep
 }
 
-/// To whom the primary `own` hands leadership when it is to step down or its process ends.
+/// Returns the node that should take over when the primary `own_node` steps down or shuts down.
 pub fn successor(views: &[View], own: u64) -> Option<u64> {
     let able = |view: &&View| view.caught_up && view.node != own;
     preference(views)
@@ -61,7 +63,8 @@ pub fn successor(views: &[View], own: u64) -> Option<u64> {
         .map(|view| view.node)
 }
 
-/// Returns whether every majority of `voters` contains at least one of `witnesses` among them.
+/// Returns whether a subset of `witnesses` nodes overlaps every majority of a cluster with `voters`
+/// nodes.
 pub const fn in_every_majority(witnesses: usize, voters: usize) -> bool {
     witnesses * 2 >= voters
 }
@@ -90,7 +93,7 @@ mod tests {
             nodes(&[view(1, 90, 9), view(2, 100, 1), view(3, 100, 2)]),
             [3, 2, 1]
         );
-        // Addresses are compared as numbers: as text, 9 would be above 10.
+        // Addresses are compared numerically. A string comparison would rank 9 above 10.
         assert_eq!(nodes(&[view(1, 100, 9), view(2, 100, 10)]), [2, 1]);
     }
 
@@ -103,7 +106,7 @@ mod tests {
         assert_eq!(succession(&views, 3, true), Succession::Wait);
         assert_eq!(succession(&views, 3, false), Succession::HandTo(2));
         assert_eq!(succession(&views, 2, false), Succession::Keep);
-        // Nobody waits for one of lower priority.
+        // A leader never waits for a key server with a lower priority.
         views[1].caught_up = false;
         assert_eq!(succession(&views, 1, true), Succession::Keep);
     }

@@ -1,19 +1,19 @@
-//! Errors of encoding and of planning.
+//! Error types for encoding and for rekey planning.
 
 use gikev2::rekey::key_tree::KeyTreeError;
 use gikev2::rekey::sender::BuildError;
 
-/// Octets that could not be written or read.
+/// An error while encoding or decoding a command, an outcome or a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     #[error("the value cannot be encoded")]
     Encode(#[source] postcard::Error),
     #[error("there are no octets to decode")]
     Empty,
-    /// Written by another version.
+    /// The data was written in a different format version.
     #[error("format version {found} cannot be read, only {expected}")]
     Version {
-        /// The version this program reads.
+        /// The format version that this binary supports.
         expected: u8,
         found: u8,
     },
@@ -23,7 +23,7 @@ pub enum CodecError {
     Trailing(usize),
 }
 
-/// Why a rekey could not be planned. The schedule tries again later.
+/// An error while planning a rekey. The scheduler retries later.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     /// The group has no signing key or no keys yet.
@@ -40,7 +40,7 @@ pub enum PlanError {
     Build(#[from] BuildError),
     #[error("the message for members that speak GDOI cannot be built")]
     Push(#[source] gdoi::push::sender::BuildError),
-    /// No more association numbers or SPIs.
+    /// SA numbers or SPIs are exhausted.
     #[error("numbers of security associations are used up")]
     NumbersExhausted,
 }

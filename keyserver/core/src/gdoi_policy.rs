@@ -1,4 +1,5 @@
-//! What members that speak GDOI are told of a group: the same keys as the others, in the words of RFC 6407.
+//! Converts a group's policy and keys to GDOI payloads (RFC 6407). GDOI members receive the same
+//! traffic keys as G-IKEv2 members.
 
 use crds::policy::{self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash};
 use gdoi::crypto::{AesKeyLength, Encoding, HashAlgorithm, SignatureForm, SigningKey};
@@ -19,14 +20,14 @@ use crate::state::rekey_sa::RekeySa;
 use crate::state::signing_key;
 use crate::state::spi::RekeySaSpi;
 
-/// Policy and keys that belong together.
+/// A GDOI group policy and the matching Key Download payload.
 #[derive(Default)]
 pub struct Told {
     pub policy: GroupPolicy,
     pub keys: KeyDownload,
 }
 
-/// How rekeys are signed under `policy`.
+/// Returns the hash algorithm and encoding that `policy` specifies for rekey signatures.
 fn form(policy: &GdoiPolicy) -> SignatureForm {
     SignatureForm {
         hash: match policy.signature_hash {
@@ -44,7 +45,8 @@ fn transform(encryption: EspEncryption) -> EspTransform {
     use AesKeyLength::{Aes128, Aes256};
     use HashAlgorithm::{Sha1, Sha256};
     match encryption {
-        // No policy has the second: GDOI has no word for it.
+        // ChaCha20-Poly1305 never occurs in a GDOI group's policy, because GDOI defines no
+        // transform for it.
         EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
         EspEncryption::Aes128Gcm => EspTransform::AesGcm(Aes128),
         EspEncryption::Aes256CbcSha256 => EspTransform::AesCbc(Aes256, Sha256),
@@ -54,25 +56,28 @@ fn transform(encryption: EspEncryption) -> EspTransform {
     }
 }
 
-/// The key that signs rekeys under `policy`; `None` when it is no RSA key.
+/// Returns the signer for GDOI rekeys under `policy`, or `None` if `key` is not an RSA key.
 pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<SigningKey> {
     SigningKey::from_der(key.private_key.as_bytes(), form(policy)).ok()
 }
 
-/// The SPI of the KEK that goes with a Rekey SA. It is another one: by multicast routers also hear what G-IKEv2 sends, and
-/// must not take that for a message under their KEK.
+/// Returns the SPI of the GDOI KEK that is paired with a Rekey SA.
+///
+/// The two SPIs must differ. With multicast rekeys, routers also receive the G-IKEv2 messages and
+/// must not mistake them for messages under their KEK.
 pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
     RekeySpi(spi.0.map(|octet| !octet))
 }
 
-/// The KEK that goes with a Rekey SA, if it has one.
+/// Returns the GDOI KEK that is paired with a Rekey SA, if any.
 pub fn kek(sa: &RekeySa) -> Option<Kek> {
     let octets = keying_material::keks(&sa.keying_material).next()?;
     Kek::new(kek_spi(sa.spi), &Secret::from_slice(octets))
 }
 
 impl Told {
-    /// Adds a KEK, as the policy `group` has it: that of the Rekey SA `sa`, and the key that signs its messages.
+    /// Adds the GDOI KEK of the Rekey SA `sa` and the public key that verifies its rekeys, using
+    /// the settings in `group`.
     pub fn add_kek(
         &mut self,
         group: &policy::GroupPolicy,
@@ -85,7 +90,7 @@ impl Told {
         let (address, port) = group_policy::rekey_destination(group);
         let family = if address.is_ipv4() { 4 } else { 6 };
         self.policy.kek = Some(KekPolicy {
-            // After a fail-over it is another one.
+            // Leave the source address unspecified, because it changes after a failover.
             source: Endpoint::single(policy_terms::unspecified(family), PORT),
             destination: Endpoint::single(address, port),
             spi: kek_spi(sa.spi),
@@ -140,7 +145,7 @@ impl Told {
         });
     }
 
-    /// Says when senders go over to new keys, and when old ones are removed.
+    /// Sets the delays after which senders switch to new keys and old keys are removed.
     pub fn set_delays(&mut self, activation_ms: u32, deactivation_ms: u32) {
         self.policy.group_wide = Some(GroupAssociatedPolicy {
             activation_delay_seconds: Some(short_seconds(activation_ms)),
@@ -150,7 +155,8 @@ impl Told {
     }
 }
 
-/// What a member gets that registers at `time`, apart from Sender-IDs; `None` while the group has no KEK.
+/// Builds the policy and keys, without Sender-IDs, for a GDOI member that registers at `time`.
+/// Returns `None` if the group has no KEK yet.
 pub fn registration(group: &Group, time: LogTime) -> Option<Told> {
     let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
     let policy = &group.policy;

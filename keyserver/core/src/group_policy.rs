@@ -1,4 +1,4 @@
-//! What a message says about a group: GSA policies for its keys at one moment (RFC 9838 §4.4).
+//! Builds the GSA policies that describe a group's keys at a given time (RFC 9838 §4.4).
 
 use std::net::IpAddr;
 
@@ -14,7 +14,8 @@ use crate::policy_terms;
 use crate::state::rekey_sa::RekeySa;
 use crate::state::traffic_key::{Association, Associations, TrafficKey};
 
-/// The key wrap algorithm of every Rekey SA, as of every IKE SA: no cipher here has a longer key (RFC 9838 §3.1).
+/// Key wrap algorithm of all Rekey SAs, the same as for IKE SAs. No supported cipher has a longer
+/// key (RFC 9838 §3.1).
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
 
 /// UDP port of G-IKEv2.
@@ -22,17 +23,18 @@ pub(crate) const PORT: u16 = 848;
 /// IP protocol number of UDP.
 const UDP: u8 = 17;
 
-/// A traffic key with what a policy has to say about it.
+/// A traffic key with the context needed to build its GSA policy.
 #[derive(Clone, Copy)]
 pub struct KeyOfGroup<'a> {
-    /// The association it belongs to.
+    /// The security association that the key belongs to.
     pub association: &'a Association,
-    /// 4 or 6.
+    /// IP version: 4 or 6.
     pub family: u8,
     pub key: &'a TrafficKey,
 }
 
-/// The keys a member must hold at `time`: of each chain in force the current one and all staged ones.
+/// Returns the keys that a member must hold at `time`: the current key and all staged keys of every
+/// active key chain.
 pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<KeyOfGroup<'_>> {
     let mut keys = Vec::new();
     for (association, family, chain) in associations.chains().filter(|(it, ..)| !it.removed) {
@@ -50,7 +52,7 @@ pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<Key
     keys
 }
 
-/// The GSA policy of a traffic key at `time`.
+/// Builds the GSA policy of a traffic key at `time`.
 pub fn data_policy(entry: &KeyOfGroup<'_>, time: LogTime) -> SaPolicy {
     let policy = &entry.association.policy;
     let (source, destination) = policy_terms::selectors(policy, entry.family);
@@ -71,7 +73,7 @@ pub fn data_policy(entry: &KeyOfGroup<'_>, time: LogTime) -> SaPolicy {
     SaPolicy::Data(data)
 }
 
-/// Cipher and key wrap algorithm of every Rekey SA.
+/// Returns the cipher and key wrap transforms that all Rekey SAs use.
 pub(crate) fn rekey_transforms() -> [Transform; 2] {
     [
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
@@ -79,7 +81,10 @@ pub(crate) fn rekey_transforms() -> [Transform; 2] {
     ]
 }
 
-/// Where rekeys go. A policy names one destination; with unicast it is each member's own address, so none is named.
+/// Returns the destination address and port for the Rekey SA policy.
+///
+/// The policy holds a single destination. Unicast rekeys go to each member's own address, so the
+/// address is then left unspecified.
 pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
     match &group.rekey.transport {
         RekeyTransport::Multicast { address, port, .. } => (*address, *port),
@@ -87,8 +92,10 @@ pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
     }
 }
 
-/// The GSA policy of a Rekey SA at `time`. `signature` is the DER AlgorithmIdentifier of the signatures: given at
-/// registration, absent in rekeys (RFC 9838 §4.4.2.1.1).
+/// Builds the GSA policy of a Rekey SA at `time`.
+///
+/// `signature` is the DER AlgorithmIdentifier of the rekey signatures. It is present at
+/// registration and absent in rekeys (RFC 9838 §4.4.2.1.1).
 pub fn rekey_policy(
     sa: &RekeySa,
     group: &GroupPolicy,
@@ -123,25 +130,25 @@ pub fn rekey_policy(
     })
 }
 
-/// What a group-wide policy says besides delays.
+/// Inputs for building the group-wide policy of a GSA payload.
 #[derive(Clone, Copy)]
 pub struct GroupWide<'a> {
-    /// Policy in force when the message is applied.
+    /// The policy that is active once the message is applied.
     pub policy: &'a GroupPolicy,
     pub revision: u64,
-    /// How the message travels, if it is a rekey.
+    /// The transport that carries the message, if the message is a rekey.
     pub transport: &'a RekeyTransport,
     pub associations: &'a Associations,
     pub pseudotime_ms: u64,
-    /// Whether the receiver gets Sender-IDs: only in a registration of a sender.
+    /// Whether the recipient is assigned Sender-IDs. True only when a sender registers.
     pub sender: bool,
-    /// Whether the access list is repeated.
+    /// Whether the message includes the access list and the traffic direction.
     pub complete: bool,
-    /// Public half of the key that is going to sign rekeys, while members are told of one.
+    /// Public key of the next rekey signing key, while that key is being announced to members.
     pub next_signing_key: Option<&'a [u8]>,
 }
 
-/// The group-wide policy of a message.
+/// Builds the group-wide policy of a GSA payload.
 pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
     let policy = content.policy;
     let span_ms = policy_terms::span_ms(&policy.rekey, content.transport);
@@ -164,7 +171,7 @@ pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
     }
 }
 
-/// A GSA payload of these policies.
+/// Builds a GSA payload from SA policies and a group-wide policy.
 pub fn payload(policies: Vec<SaPolicy>, group_wide: GroupWidePolicy) -> GroupSecurityAssociation {
     GroupSecurityAssociation {
         policies,
@@ -172,7 +179,8 @@ pub fn payload(policies: Vec<SaPolicy>, group_wide: GroupWidePolicy) -> GroupSec
     }
 }
 
-/// Whole seconds, rounded up and at least one: an SA must not end early at the receiver, and zero is not a lifetime.
+/// Converts a lifetime to whole seconds. Rounds up so that the SA does not expire early on the
+/// member, and returns at least 1 because zero is not a valid lifetime.
 pub(crate) fn seconds_up(milliseconds: u64) -> u32 {
     u32::try_from(milliseconds.div_ceil(1_000).max(1)).unwrap_or(u32::MAX)
 }

@@ -1,4 +1,4 @@
-//! Identities of members in replicated state.
+//! Member identities as stored in the replicated state.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -8,23 +8,30 @@ use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{IdType, Identification};
 use serde::{Deserialize, Serialize};
 
-/// ID type for private use (RFC 7296 §3.5) under which the end of a certificate stands among the names that it gives: so
-/// key servers of every release keep it. No member can prove such an identity.
+/// Private-use ID type (RFC 7296 §3.5) of a marker that holds a certificate's expiry time.
+///
+/// The marker is stored in the list of the certificate's names, so that key servers of every
+/// release preserve it. No member can authenticate with this ID type.
 const CERTIFICATE_END: u8 = 201;
 
-/// The same for a member that speaks GDOI.
+/// Private-use ID type of the marker for a member that registered over GDOI.
 const GDOI: u8 = 202;
 
-/// The same for one that does not, but has what it takes.
+/// Private-use ID type of the marker for a G-IKEv2 member whose credentials would also work for
+/// GDOI.
 const ABLE_TO_SPEAK_GDOI: u8 = 203;
 
-/// A proven IKE identity: type and octets, compared exactly. An FQDN is kept in lower case.
+/// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
+/// case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberIdentity {
     id_type: u8,
     octets: Vec<u8>,
-    /// For people and patterns. Kept with the rest, so that every key server shows the same, but not compared: a subject can
-    /// be written in several ways, and a member that was evicted must not come back by another one.
+    /// Text form, used for display and pattern matching. It is replicated so that all key servers
+    /// show the same text.
+    ///
+    /// Comparisons ignore this field. A certificate subject has several spellings, and an evicted
+    /// member must not rejoin under a different spelling.
     text: String,
 }
 
@@ -49,7 +56,8 @@ impl Ord for MemberIdentity {
 }
 
 impl MemberIdentity {
-    /// The identity of `identification`. `subject` is the certificate's subject as text, used for distinguished names.
+    /// Creates an identity from an ID payload. `subject` is the certificate's subject as a string,
+    /// used for distinguished names.
     pub fn new(identification: &Identification, subject: Option<&str>) -> Self {
         let mut octets = identification.data.clone();
         if identification.id_type == IdType::FQDN {
@@ -70,8 +78,9 @@ impl MemberIdentity {
         }
     }
 
-    /// The identity that `name` writes with its kind: `FQDN:m-1`, `KeyID:m-1`, `Address:192.0.2.1`, or the subject of a
-    /// certificate in DER, `DistinguishedName:0x30…`, as [`Self::exact`] gives it.
+    /// Parses an identity in the `kind:value` format of [`Self::to_exact_string`]: `FQDN:m-1`,
+    /// `KeyID:m-1`, `Address:192.0.2.1`, or `DistinguishedName:0x30…` with a DER-encoded
+    /// certificate subject.
     pub fn from_exact(name: &str) -> Option<Self> {
         let (kind, value) = name.split_once(':')?;
         let octets = value
@@ -90,7 +99,7 @@ impl MemberIdentity {
         Some(Self::new(&identification, None))
     }
 
-    /// The identity written so that [`Self::from_exact`] gives it again.
+    /// Formats the identity losslessly, so that [`Self::parse_exact`] can parse it back.
     pub fn exact(&self) -> String {
         match self.kind() {
             Some(kind @ IdentityKind::DistinguishedName) => {
@@ -100,7 +109,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Not a name, but until when the certificate is valid that gives the others; in seconds of UNIX time.
+    /// Creates a marker that stores a certificate's expiry time in the list of the certificate's
+    /// names. `not_after` is in UNIX seconds.
     pub fn certificate_end(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
@@ -110,13 +120,14 @@ impl MemberIdentity {
         }
     }
 
-    /// What [`Self::certificate_end`] was made of, in milliseconds; `None` for a name.
+    /// Returns the time stored by [`Self::certificate_expiry_marker`] in UNIX milliseconds, or
+    /// `None` for any other identity.
     pub(crate) fn until_ms(&self) -> Option<u64> {
         let octets = self.octets.as_slice().try_into().ok()?;
         (self.id_type == CERTIFICATE_END).then(|| u64::from_be_bytes(octets).saturating_mul(1_000))
     }
 
-    /// Not a name, but the word that a member speaks GDOI.
+    /// Creates the marker for a member that registered over GDOI.
     pub(crate) fn gdoi() -> Self {
         Self {
             id_type: GDOI,
@@ -125,7 +136,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Not a name, but the word that a member could have registered by GDOI before, and so may know the KEK.
+    /// Creates the marker for a member that could have registered over GDOI earlier and may
+    /// therefore know the GDOI KEK.
     pub(crate) fn able_to_speak_gdoi() -> Self {
         Self {
             id_type: ABLE_TO_SPEAK_GDOI,
@@ -133,19 +145,21 @@ impl MemberIdentity {
         }
     }
 
-    /// What is kept beside this identity of the certificate that proved it: its other names, and its end.
+    /// Returns the names in `certificate` other than this identity, followed by the certificate's
+    /// expiry marker.
     pub(crate) fn others_of(&self, certificate: Option<&PeerCertificate>) -> Vec<Self> {
         let names = certificate.into_iter().flat_map(Self::all_of);
         let end = certificate.map(|it| Self::certificate_end(it.not_after()));
         names.filter(|name| name != self).chain(end).collect()
     }
 
-    /// Whether it is [`Self::gdoi`].
+    /// Returns whether this identity is the [`Self::gdoi_marker`].
     pub(crate) fn is_gdoi(&self) -> bool {
         self.id_type == GDOI
     }
 
-    /// All that the holder of `certificate` may call itself (RFC 4945 §3.1). An empty subject names nobody.
+    /// Returns every identity that the holder of `certificate` may claim (RFC 4945 §3.1). An empty
+    /// subject is skipped.
     pub fn all_of(certificate: &PeerCertificate) -> impl Iterator<Item = Self> {
         let subject = Some(certificate.subject()).filter(|subject| !subject.is_empty());
         let subject = subject.map(|subject| {
@@ -158,7 +172,8 @@ impl MemberIdentity {
             .chain(others.map(|name| Self::new(name, None)))
     }
 
-    /// The kind used in policies; `None` for types no policy can name.
+    /// Returns the identity kind used in policies, or `None` for ID types that policies cannot
+    /// match.
     pub fn kind(&self) -> Option<IdentityKind> {
         match IdType(self.id_type) {
             IdType::FQDN => Some(IdentityKind::Fqdn),
@@ -169,17 +184,18 @@ impl MemberIdentity {
         }
     }
 
-    /// The value without its kind.
+    /// Returns the identity as text, without the kind prefix.
     pub fn value(&self) -> &str {
         &self.text
     }
 
-    /// Whether this identity is meant by `name`: with its kind (`FQDN:m-1`) or without.
+    /// Returns whether `name` refers to this identity, with or without the kind prefix (`FQDN:m-1`
+    /// or `m-1`).
     pub fn is_named(&self, name: &str) -> bool {
         name == self.text || name == self.to_string() || name == self.exact()
     }
 
-    /// What makes it this identity and no other.
+    /// Returns the fields that determine equality and ordering.
     fn proven(&self) -> (u8, &[u8]) {
         (self.id_type, &self.octets)
     }
@@ -194,10 +210,11 @@ impl fmt::Display for MemberIdentity {
     }
 }
 
-/// What follows the type in the printed form: printable text, or hexadecimal with `0x`.
+/// Formats the value of an ID payload, without its type, as printable text or as `0x`-prefixed hex.
 fn value_of(identification: &Identification) -> String {
     if identification.id_type == IdType::KEY_ID {
-        // Printed as text also when it happens to have the four octets of a group number.
+        // Print a key ID as text even if it is four bytes long and so looks like a numeric group
+        // ID.
         return match std::str::from_utf8(&identification.data) {
             Ok(text) if !text.is_empty() && text.bytes().all(|octet| octet.is_ascii_graphic()) => {
                 text.to_owned()

@@ -1,10 +1,10 @@
-//! Proposals of a policy in the terms of the protocol.
+//! Converts the IKE proposals of a group policy to `gikev2` types.
 
 use crds::policy::{self, IkeEncryption, IkeKeyExchange, IkePrf};
 use gikev2::crypto::prf::Prf;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 
-/// A policy's proposal as the protocol has it.
+/// Converts an IKE proposal from a group policy to the `gikev2` type.
 pub(crate) fn ike_proposal(proposal: policy::IkeProposal) -> IkeProposal {
     let policy::IkeProposal {
         encryption: IkeEncryption::Aes256Gcm,

@@ -1,7 +1,11 @@
-//! The keying material of a Rekey SA: keys of its own, and in a group that admits members that speak GDOI their KEK.
+//! Layout of a Rekey SA's keying material.
 //!
-//! The KEK of the Rekey SA before follows, since the rekey that replaced that one is acknowledged with it. Nothing of a KEK follows
-//! from the other keys: who is excluded by G-IKEv2 must not find it out.
+//! The G-IKEv2 keys come first. In a group that enables GDOI, they are followed by the GDOI KEK and
+//! the previous GDOI KEK. The previous KEK is kept because members use it to acknowledge the rekey
+//! that replaced it.
+//!
+//! A GDOI KEK is independent of the other keys, so that a member excluded through G-IKEv2 cannot
+//! derive it.
 
 use crds::policy::GroupPolicy;
 use gikev2::crypto::aead::AeadAlgorithm;
@@ -12,12 +16,13 @@ use crate::error::PlanError;
 use crate::secret::SecretBytes;
 use crate::state::rekey_sa::RekeySa;
 
-/// Octets of a Rekey SA's keying material: GSK_e of AES-GCM-256 with its salt, and GSK_w of KW_5649_256.
+/// Length in bytes of a Rekey SA's keying material: GSK_e for AES-GCM-256 with its salt, and GSK_w
+/// for KW_5649_256.
 pub const REKEY_KEYING_MATERIAL_OCTETS: usize = 36 + 32;
-/// IV and key of AES-256-CBC.
+/// Length in bytes of a GDOI KEK: the IV and key for AES-256-CBC.
 const KEK_OCTETS: usize = 16 + 32;
 
-/// Draws the keys of a Rekey SA that follows `before` under `policy`.
+/// Generates keying material under `policy` for the Rekey SA that replaces `previous`.
 pub fn draw(
     policy: &GroupPolicy,
     before: Option<&RekeySa>,
@@ -36,14 +41,14 @@ pub fn own(material: &SecretBytes) -> Secret {
     Secret::from_slice(octets.get(..REKEY_KEYING_MATERIAL_OCTETS).unwrap_or(octets))
 }
 
-/// The KEK, as IV ‖ key, and the one before it.
+/// Returns the current GDOI KEK and then the previous KEK, each as IV ‖ key.
 pub fn keks(material: &SecretBytes) -> impl Iterator<Item = &[u8]> {
     let octets = material.as_bytes().get(REKEY_KEYING_MATERIAL_OCTETS..);
     octets.unwrap_or_default().chunks_exact(KEK_OCTETS)
 }
 
-/// What encrypts the messages of a Rekey SA.
-/// Errors: [`PlanError::RekeySa`] when the keying material has the wrong length.
+/// Returns the keys that encrypt the messages of a Rekey SA. Fails with [`PlanError::RekeySa`] if
+/// the keying material has the wrong length.
 pub fn of(material: &SecretBytes) -> Result<RekeySaKeys, PlanError> {
     RekeySaKeys::new(AeadAlgorithm::AesGcm256, &own(material)).map_err(|_| PlanError::RekeySa)
 }

@@ -1,15 +1,18 @@
-//! The key server's decisions and replicated state, pure: no input or output, no clock, no randomness of its own.
+//! Sans-I/O core of the key server: its decision logic and replicated state. This crate performs no
+//! I/O, reads no clock and has no random source of its own.
 //!
-//! [`server::KeyServer`] composes one [`gikev2::responder::Responder`] with the replicated [`state::State`]. What
-//! must be remembered leaves it as a [`Command`](state::command::Command) to be committed; only when the committed command came back
-//! through [`server::KeyServer::handle_committed`] does anything that depends on it go on the wire.
+//! [`server::KeyServer`] combines one [`gikev2::responder::Responder`] with the replicated
+//! [`state::State`]. Every change that must persist is emitted as a
+//! [`Command`](state::command::Command) for Raft to commit. Messages that depend on a command are
+//! sent only after the committed command has been passed to
+//! [`server::KeyServer::handle_committed`].
 //!
-//! * [`state::command`], [`outcome`] are what is replicated and what became of it,
-//! * [`state`] is what the commands make,
-//! * [`log_time`] is the only time replicated state knows,
-//! * [`rekey`] decides when to rekey, plans it, and delivers it,
-//! * [`registration`] decides who may join and what a member gets,
-//! * [`cooperation`] decides who should be primary.
+//! * [`state::command`] and [`outcome`] define the replicated commands and their results.
+//! * [`state`] is the state machine that applies the commands.
+//! * [`log_time`] is the only source of time for the replicated state.
+//! * [`rekey`] schedules, plans and delivers rekeys.
+//! * [`registration`] authorises members and builds the policy and keys that they receive.
+//! * [`leadership`] selects the preferred primary.
 
 pub mod audit;
 pub mod cooperation;

@@ -1,76 +1,84 @@
-//! Replicated time: milliseconds stamped into commands by their proposers, never backwards.
+//! Replicated time: a millisecond timestamp that proposers write into Raft commands and that never
+//! decreases.
 //!
-//! [`LogTime`] is the only time that replicated state knows. [`LogClock`] is one key server's estimate of it: it goes
-//! on from the last applied command by the monotonic clock, so a step of the wall clock changes nothing while the
-//! process runs. The wall clock is used once, at start, to bridge the time nobody ran.
+//! [`LogTime`] is the only time available to the replicated state. [`LogClock`] is one key server's
+//! estimate of that time. The estimate is extrapolated from the last applied command with the
+//! monotonic clock, so a wall clock jump has no effect while the process runs. The wall clock is
+//! used once, at startup, to account for the time during which no key server ran.
 
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// A moment of replicated time. It starts near UNIX time but promises only to never go back.
+/// A timestamp in replicated time. It starts close to UNIX time, but the only guarantee is that it
+/// never decreases.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct LogTime(u64);
 
 impl LogTime {
-    /// Before everything.
+    /// The earliest possible timestamp.
     pub const ZERO: Self = Self(0);
-    /// After everything.
+    /// A timestamp that is never reached.
     pub const NEVER: Self = Self(u64::MAX);
 
     pub const fn from_millis(milliseconds: u64) -> Self {
         Self(milliseconds)
     }
 
-    /// As milliseconds.
+    /// Returns the timestamp in milliseconds.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// `milliseconds` later.
+    /// Adds `milliseconds`, saturating on overflow.
     pub const fn plus_millis(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_add(milliseconds))
     }
 
-    /// `milliseconds` earlier, but not before zero.
+    /// Subtracts `milliseconds`, saturating at zero.
     pub const fn minus_millis(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_sub(milliseconds))
     }
 
-    /// Milliseconds from `earlier` to here; zero when `earlier` is later.
+    /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is after `self`.
     pub const fn millis_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Longest silence of a primary: it proposes a [`Tick`](crate::state::command::Action::Tick) at least this often.
+/// Maximum time between two commands from the primary. An idle primary proposes a
+/// [`Tick`](crate::state::command::Action::Tick) at this interval.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Greatest age of a primary's last command that is believed: it speaks once in [`TICK_INTERVAL`].
+/// Maximum plausible age of the primary's latest command, given that the primary proposes a command
+/// every [`TICK_INTERVAL`].
 const OLDEST_MS: u64 = 5_000;
 
 /// One key server's estimate of replicated time.
 ///
-/// The primary's clock is the one that counts. Another key server knows the time from the primary's commands, and
-/// carries it on by its monotonic clock; its own wall clock, by which it bridged the time before its start, counts no
-/// more once it heard the first of them.
+/// The primary's clock is authoritative. A secondary takes the time from the primary's commands and
+/// extrapolates it with the monotonic clock. The secondary uses its own wall clock to account for
+/// its downtime, but only until the first command from the primary arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     anchor: LogTime,
     anchored_at: Instant,
-    /// Whether the anchor comes from commands of the present primary, which is another key server.
+    /// Whether this key server is a secondary whose `anchor` comes from the current primary's
+    /// commands.
     follows: bool,
-    /// Whether nobody's role is known since the start: what is applied is what the disk holds.
+    /// Whether no Raft role has been reported since startup. Commands applied during this phase are
+    /// replayed from disk.
     starting: bool,
-    /// What commands alone say, each carried on since it was applied: perhaps late, never early.
+    /// An estimate based only on command timestamps, with the instant at which it was taken. It may
+    /// lag replicated time but is never ahead.
     heard: (LogTime, Instant),
 }
 
 impl LogClock {
-    /// Starts from the last applied command (`applied`, proposed at UNIX time `applied_unix_ms`), bridging the time
-    /// since then by the wall clock.
+    /// Creates a clock from the timestamp `applied` of the last applied command, which was proposed
+    /// at UNIX time `applied_unix_ms`. Adds the wall-clock time that has elapsed since then.
     pub fn new(now: Instant, unix_ms: u64, applied: LogTime, applied_unix_ms: u64) -> Self {
         let anchor = if applied == LogTime::ZERO {
             LogTime(unix_ms)
@@ -86,28 +94,31 @@ impl LogClock {
         }
     }
 
-    /// The estimate at `now`.
+    /// Returns the estimated replicated time at `now`.
     pub fn read(&self, now: Instant) -> LogTime {
         carried(self.anchor, self.anchored_at, now)
     }
 
-    /// The instant at which the estimate will be `at`; `now` when that is past.
+    /// Returns the instant at which the estimate reaches `at`, or `now` if `at` is in the past.
     pub fn instant_of(&self, now: Instant, at: LogTime) -> Instant {
         now + Duration::from_millis(at.millis_since(self.read(now)))
     }
 
-    /// Takes in the time of a command that was just applied. `follows` says that another key server is primary and
-    /// proposed it; `age_ms`, how old the command is by both key servers' wall clocks.
+    /// Updates the estimate from the timestamp of a command that was just applied. `from_primary`
+    /// is set if another key server is the primary and proposed the command. `age_ms` is the
+    /// command's age according to the two key servers' wall clocks.
     ///
-    /// Commands that are applied again after a start are old, by as much as wall clocks say. So are those that come late
-    /// after a partition; they do not pull the estimate back, which would lose the time since then. Where the first one
-    /// heard of a primary is old, wall clocks say by how much; when they cannot be right, the estimate is late until the
-    /// next command, at most by [`TICK_INTERVAL`].
+    /// Commands replayed at startup are corrected by `age_ms`. Commands that arrive late after a
+    /// partition do not move the estimate back, because that would lose the time elapsed since.
+    ///
+    /// The first command from a new primary is also corrected by `age_ms`. If that age is
+    /// implausible, it is ignored, and the estimate lags by at most [`TICK_INTERVAL`] until the
+    /// next command.
     pub fn observe(&mut self, now: Instant, applied: LogTime, follows: bool, age_ms: Option<u64>) {
         let first = follows && !self.follows;
         self.anchor = if self.starting {
-            // The last command on the disk was written nearest to now: a wall clock that was set before it counts only
-            // for the time since.
+            // Re-anchor on every replayed command, so that the most recent command on disk wins.
+            // Wall clock jumps before that command then have no effect.
             applied.plus_millis(age_ms.unwrap_or(0))
         } else if first {
             applied.plus_millis(age_ms.filter(|age| *age <= OLDEST_MS).unwrap_or(0))
@@ -120,24 +131,25 @@ impl LogClock {
         self.heard = (carried(time, since, now).max(applied), now);
     }
 
-    /// Somebody else leads from now on, or nobody, or this key server: the estimate goes on from where it is until the
-    /// first command of another primary.
+    /// Records that the primary changed or was lost. The estimate continues from its current value
+    /// until the first command from a remote primary arrives.
     pub fn change_primary(&mut self) {
         self.follows = false;
         self.starting = false;
     }
 
-    /// Whether no role is known since the start.
+    /// Returns whether no Raft role has been reported since startup.
     pub fn is_starting(&self) -> bool {
         self.starting
     }
 
-    /// Whether the present primary, another key server, was heard.
+    /// Returns whether this secondary's clock has been set from a command of the current primary.
     pub fn follows(&self) -> bool {
         self.follows
     }
 
-    /// The last command applied, while this process ran, is one of the present primary: that is enough to follow it.
+    /// Synchronises the clock to the last applied command. That command must come from the current
+    /// primary and must not have been replayed from disk.
     pub fn follow(&mut self, now: Instant) {
         let (time, since) = self.heard;
         self.anchor = carried(time, since, now);
@@ -145,8 +157,11 @@ impl LogClock {
         self.follows = true;
     }
 
-    /// What a key server that is not primary may tell and write into a command: never more than commands say, or a wrong
-    /// wall clock here would move the time of all.
+    /// Returns the time that a key server other than the primary may send to members or write into
+    /// a command.
+    ///
+    /// The result is based on command timestamps. Otherwise a wrong local wall clock could advance
+    /// the time of the whole cluster.
     pub fn follower(&self, now: Instant) -> LogTime {
         if self.follows {
             self.read(now)
@@ -157,7 +172,7 @@ impl LogClock {
     }
 }
 
-/// `time` at `since`, carried on to `now`.
+/// Advances `time`, which was read at `since`, by the monotonic time elapsed until `now`.
 fn carried(time: LogTime, since: Instant, now: Instant) -> LogTime {
     let elapsed = now.saturating_duration_since(since).as_millis();
     time.plus_millis(u64::try_from(elapsed).unwrap_or(u64::MAX))
@@ -203,7 +218,7 @@ mod tests {
         let later = start + Duration::from_secs(7);
         assert_eq!(clock.read(later), LogTime(108_000));
         assert_eq!(clock.follower(later), LogTime(108_000));
-        // The next primary's time is behind what this key server carried on.
+        // The new primary's time is behind this key server's extrapolated time.
         clock.change_primary();
         assert_eq!(
             clock.follower(later),
@@ -233,15 +248,16 @@ mod tests {
     fn old_commands_that_are_applied_late_do_not_pull_the_estimate_back() {
         let start = Instant::now();
         let minute = Duration::from_secs(60);
-        // Nobody ran for a minute; then what is on the disk is applied again. The wall clock was set an hour ahead
-        // before the last command was written.
+        // The log is replayed from disk after a minute of downtime. The wall clock jumped an hour
+        // ahead before the last command was written.
         let mut clock = LogClock::new(start, 3_760_000, LogTime(90_000), 90_000);
         for (old, age) in [(91_000, 3_669_000), (100_000, 60_000)] {
             clock.observe(start, LogTime(old), false, Some(age));
         }
         assert_eq!(clock.read(start), LogTime(160_000));
         clock.change_primary();
-        // Cut off from its primary for a minute, a key server hears everything at once.
+        // After a one-minute partition from the primary, the key server receives all missed
+        // commands at once.
         clock.observe(start, LogTime(160_000), true, None);
         for late in [161_000, 200_000, 215_000] {
             clock.observe(start + minute, LogTime(late), true, None);

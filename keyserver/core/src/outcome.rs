@@ -1,52 +1,53 @@
-//! What applying a command gave; the same on every key server.
+//! Results of applying Raft commands. Every key server computes the same result.
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::CodecError;
 
-/// First octet of an encoded outcome.
+/// Format version, stored in the first byte of an encoded outcome.
 const FORMAT: u8 = 2;
 
-/// What applying a command gave.
+/// The result of applying a command to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done; there is nothing more to say.
+    /// The command succeeded and returns no data.
     Done,
     /// A member was admitted.
     Registered {
         registration_id: u64,
-        /// The registration of the same identity that it replaces.
+        /// ID of the same identity's previous registration, which this registration replaces.
         replaced: Option<u64>,
     },
     Rekeyed {
-        /// Generation of the group afterwards.
+        /// Generation of the group after the rekey.
         generation: u64,
-        /// Number of the rekey in its group, when members are told.
+        /// Per-group sequence number of the rekey, or `None` if no message is sent to members.
         number: Option<u64>,
     },
-    /// Sender-IDs are set aside: `count` from `first` on.
+    /// `count` Sender-IDs, starting at `first`, were reserved.
     SenderIdsSetAside { first: u32, count: u32 },
-    /// The state moved on before the command came: nothing changed, plan it again.
+    /// The command was planned against an outdated state. Nothing changed, and the proposer should
+    /// plan it again.
     Superseded,
-    /// The command cannot be done: nothing changed.
+    /// The command was rejected, and nothing changed.
     Refused(Refused),
 }
 
-/// Why a command cannot be done.
+/// The reason why the state machine rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
-    /// No group of that number or name.
+    /// No group has the given ID or name.
     #[error("there is no such group")]
     GroupNotFound,
     #[error("another group already has this group ID")]
     GroupIdTaken,
-    /// The number of a group never changes.
+    /// The command would change the ID of an existing group.
     #[error("the group ID of a group cannot change")]
     GroupIdImmutable,
-    /// A key for this label exists and is another one.
+    /// A different signing key with the same label already exists.
     #[error("a different signing key is in use; approve the overwrite to replace it")]
     SigningKeyConflict,
-    /// No signing key, so no keys.
+    /// The group has no keys yet, because it is waiting for its signing key.
     #[error("the group has no keys yet")]
     NoKeys,
     /// Every Sender-ID of the epoch was granted.
@@ -57,7 +58,7 @@ pub enum Refused {
     GroupFull,
     #[error("the identity was evicted from the group")]
     Evicted,
-    /// An SPI of the command is in use or was used.
+    /// An SPI in the command is in use or was used before.
     #[error("an SPI is already taken")]
     SpiTaken,
     /// The command contradicts itself or the state.
@@ -69,13 +70,13 @@ pub enum Refused {
 }
 
 impl Outcome {
-    /// The octets to return through the log.
+    /// Encodes the outcome as the response to a Raft log entry.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         crate::snapshot::encode(FORMAT, self)
     }
 
-    /// Reads what [`Self::encode`] wrote.
-    /// Errors: [`CodecError`] when the format is of another version or the octets are damaged.
+    /// Decodes the output of [`Self::encode`]. Fails with [`CodecError`] if the format version
+    /// differs or the data is corrupt.
     pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
         crate::snapshot::decode(FORMAT, octets)
     }

@@ -1,4 +1,5 @@
-//! A group's policy in the terms of the protocol: transforms, selectors, access list.
+//! Converts a group policy to G-IKEv2 wire types: transforms, traffic selectors and the access
+//! list.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,8 +15,8 @@ use ipnet::IpNet;
 
 use crate::state::traffic_key::{Associations, permits};
 
-/// The transforms of a data SA: cipher, and sequence numbers without meaning, since several senders share the SA
-/// (RFC 9838 §2.6).
+/// Returns the cipher and sequence number transforms of a data SA. Sequence numbers have the
+/// "unspecified" type because several senders share the SA (RFC 9838 §2.6).
 pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
     let cipher = match encryption {
         EspEncryption::Aes256Gcm => Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
@@ -23,7 +24,8 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
         EspEncryption::ChaCha20Poly1305 => {
             Transform::encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
-        // Groups that have these send nothing by G-IKEv2, and no member would take it.
+        // Groups with a CBC cipher are GDOI-only, so these transforms are never sent. No G-IKEv2
+        // member would accept them.
         EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
             Transform::encryption(EncryptionId::AES_CBC, Some(256))
         }
@@ -37,8 +39,10 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
     ]
 }
 
-/// Source and destination selector of a security association's data SA of one family: those of its permit rule when
-/// there is exactly one, else ranges that cover all. The exact rules are in the access list.
+/// Returns the source and destination traffic selectors of a data SA for one address family.
+///
+/// A single Permit rule is converted directly. Several rules are merged into ranges that cover all
+/// of them. The access list carries the exact rules.
 pub fn selectors(
     policy: &SecurityAssociationPolicy,
     family: u8,
@@ -60,8 +64,10 @@ pub fn selectors(
     )
 }
 
-/// Whether [`selectors`] cover no more than the Permit rules. A member that knows nothing else encrypts all that they cover, and
-/// the others drop what no rule names.
+/// Returns whether [`selectors`] cover no more traffic than the Permit rules.
+///
+/// A member without the access list encrypts everything that the selectors cover. Other members
+/// drop such packets unless they match a rule.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
         let mut permits = permits(policy, family);
@@ -71,8 +77,8 @@ pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     })
 }
 
-/// The complete ordered list of what members encrypt and leave unencrypted. A policy that was never put in force with these
-/// associations gives entries only for those that are known.
+/// Builds the ordered access list that determines which traffic members encrypt and which stays in
+/// plaintext. Permit rules are skipped if their SA is not in `associations`.
 pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessList {
     let mut ordered: Vec<_> = policy.security_associations.iter().collect();
     ordered.sort_by_key(|association| association.order);
@@ -93,7 +99,7 @@ pub fn access_list(policy: &GroupPolicy, associations: &Associations) -> AccessL
     AccessList { entries }
 }
 
-/// One entry for each pair of port ranges.
+/// Returns one access list entry for each pair of source and destination port ranges in `rule`.
 fn entries_of(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessEntry> + '_ {
     port_ranges(&rule.source_ports)
         .into_iter()
@@ -146,7 +152,7 @@ fn covering(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRa
         .unwrap_or(any)
 }
 
-/// The unspecified address of a family.
+/// Returns the unspecified address of IP version `family`.
 pub fn unspecified(family: u8) -> IpAddr {
     if family == 4 {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED)
@@ -155,8 +161,8 @@ pub fn unspecified(family: u8) -> IpAddr {
     }
 }
 
-/// For how many milliseconds after it was made a rekey that travels by `transport` may be sent: until every attempt was
-/// used, and as long again by a new primary, which starts over.
+/// Returns how many milliseconds after its creation a rekey may still be sent over `transport`.
+/// This is twice the time for all retransmissions, because a new primary restarts the delivery.
 pub fn span_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
     let repetitions = u32::from(policy.retransmit_attempts);
     let once = match transport {

@@ -1,4 +1,5 @@
-//! Who may join a group, and what a member gets when it joins (RFC 9838 §2.3).
+//! Authorises registrations and builds the policy and keys that a new member receives
+//! (RFC 9838 §2.3).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,8 +23,11 @@ use crate::policy_terms;
 use crate::rekey::signing;
 use crate::state::group::Group;
 
-/// Decides whether an authenticated member may join. The log decides the rest: eviction, Sender-IDs, leaves.
-/// Errors: Why not: the cause for the audit trail; [`refusal`] says what the member hears.
+/// Checks whether an authenticated G-IKEv2 member may join the group.
+///
+/// The final checks for eviction, free Sender-IDs and free key tree leaves run when the Raft
+/// command is applied. An error holds the cause for the audit log, and [`to_wire_rejection`] maps
+/// it to the response for the member.
 pub fn authorise(
     group: &Group,
     identity: &MemberIdentity,
@@ -36,7 +40,8 @@ pub fn authorise(
     }
     let mut accepted = group.policy.registration.proposals.iter();
     if !accepted.any(|proposal| ike_proposal(*proposal) == request.proposal) {
-        // Another group of this key server accepts it, but what is weak there must not be enough here.
+        // The IKE proposal was negotiated because another group on this key server accepts it. That
+        // group's weaker algorithms must not give access to this group.
         return Err(RefusalCause::Proposal);
     }
     if let Some(capabilities) = &request.capabilities
@@ -53,7 +58,7 @@ pub fn authorise(
     Ok(())
 }
 
-/// The same for a member that speaks GDOI.
+/// Checks whether an authenticated GDOI member may join the group.
 pub fn authorise_gdoi(
     group: &Group,
     identity: &MemberIdentity,
@@ -66,7 +71,7 @@ pub fn authorise_gdoi(
     admits(group, identity, certificate, address)
 }
 
-/// Whether what a member has proven itself with would also serve for GDOI in this group.
+/// Returns whether the member's credentials would also allow a GDOI registration with this group.
 pub fn could_speak_gdoi(
     group: &Group,
     identity: &MemberIdentity,
@@ -79,7 +84,8 @@ pub fn could_speak_gdoi(
         }
 }
 
-/// Whether the group's policy names a member that registers from `address`, and it was not evicted.
+/// Checks that the group's policy allows the member's identity and source `address`, and that the
+/// member has not been evicted.
 fn admits(
     group: &Group,
     identity: &MemberIdentity,
@@ -87,7 +93,8 @@ fn admits(
     address: IpAddr,
 ) -> Result<(), RefusalCause> {
     let authorization = &group.policy.authorization;
-    // Routers with a pre-shared key are admitted by any address. A certificate with an address must not get in by that.
+    // The wildcard address pattern exists for routers with a pre-shared key. It must not admit a
+    // member whose certificate contains an IP address.
     let for_keys = |pattern: &IdentityPattern| {
         group.policy.registration.gdoi.is_some()
             && (pattern.kind, pattern.value.as_str()) == (IdentityKind::Address, "*")
@@ -99,7 +106,8 @@ fn admits(
             .filter(|pattern| certificate.is_none() || !for_keys(pattern))
             .any(|pattern| pattern.matches(kind, identity.value()))
     };
-    // Key servers of several groups may take certificates for one of them and pre-shared keys for another.
+    // A key server with several groups may accept certificates for one group and pre-shared keys
+    // for another.
     let by_key = identity.kind() == Some(IdentityKind::Fqdn) && certificate.is_none();
     let admitted = authorization.identities.is_empty()
         || identity.kind().is_some_and(named)
@@ -112,7 +120,8 @@ fn admits(
     if !networks.is_empty() && !networks.iter().any(|net| net.contains(&address)) {
         return Err(RefusalCause::Address);
     }
-    // A certificate may have several names, and whoever was evicted by one of them must not come back by another.
+    // Check every name in the certificate, so that a member evicted under one name cannot rejoin
+    // under another.
     let evicted = group.members.evicted();
     let mut names = certificate.into_iter().flat_map(MemberIdentity::all_of);
     if evicted.contains(identity) || names.any(|name| evicted.contains(&name)) {
@@ -121,7 +130,7 @@ fn admits(
     Ok(())
 }
 
-/// What the member hears.
+/// Maps a rejection cause to the error notification that is sent to the member.
 pub fn refusal(cause: RefusalCause) -> Refusal {
     match cause {
         RefusalCause::Group | RefusalCause::GroupName => Refusal::InvalidGroupId,
@@ -145,7 +154,7 @@ pub fn refusal(cause: RefusalCause) -> Refusal {
     }
 }
 
-/// The registration ID that the log gave, or why it gave none.
+/// Extracts the registration ID or the rejection cause from the outcome of a `Register` command.
 pub(crate) fn admitted(outcome: &Outcome) -> Result<u64, RefusalCause> {
     match outcome {
         Outcome::Registered {
@@ -156,7 +165,7 @@ pub(crate) fn admitted(outcome: &Outcome) -> Result<u64, RefusalCause> {
     }
 }
 
-/// The cause that goes with the log's refusal.
+/// Maps an error from the replicated state machine to a registration rejection cause.
 fn cause_of(refused: Refused) -> RefusalCause {
     match refused {
         Refused::GroupNotFound => RefusalCause::Group,
@@ -173,9 +182,10 @@ fn cause_of(refused: Refused) -> RefusalCause {
     }
 }
 
-/// What a just registered member gets: the keys of this moment with their remaining lives.
+/// Builds the registration response for a member: the policy and the keys at `time`, with their
+/// remaining lifetimes.
 ///
-/// `None` when the registration or the group's keys are gone again.
+/// Returns `None` if the registration or the group's keys no longer exist.
 pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant> {
     let member = group
         .members
@@ -201,7 +211,8 @@ pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant
     Some(grant)
 }
 
-/// Policy and traffic keys of this moment, without a Rekey SA. The registration has no identifier yet: none is 0.
+/// Builds a registration response with the policy and traffic keys at `time`, but without a Rekey
+/// SA. The registration ID is 0, which means unassigned.
 pub(crate) fn traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) -> Grant {
     let keys = group_policy::current_and_staged(&group.associations, time);
     let policies = keys
@@ -232,8 +243,8 @@ pub(crate) fn traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) 
     }
 }
 
-/// Whether G-IKEv2 can say all that a member has to know to take part, without our private attributes. One that is told less
-/// would register, and then send what everybody drops.
+/// Checks that standard G-IKEv2 can express the policy without getvpn's private attributes.
+/// Otherwise a third-party member would register and then send packets that all other members drop.
 fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
     let associations = || policy.security_associations.iter();
     if associations().any(|it| it.encapsulation != Encapsulation::Raw) {
@@ -251,8 +262,9 @@ fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
     }
 }
 
-/// Whether capabilities (SAg, RFC 9838 §4.3) cover a group's policy: one linked set of proposals must have a cipher
-/// for every security association and the algorithms of the Rekey SA.
+/// Returns whether a member's capabilities (SAg, RFC 9838 §4.3) support the group's policy. One set
+/// of proposals with the same number must include the cipher of every data SA and the algorithms of
+/// the Rekey SA.
 fn covers(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
     let numbers: BTreeSet<u8> = capabilities.iter().map(|it| it.number).collect();
     numbers.into_iter().any(|number| {
@@ -264,7 +276,7 @@ fn covers(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
         let ciphers = policy.security_associations.iter().all(|association| {
             of(ProtocolId::ESP).any(|proposal| can_encrypt(proposal, association.encryption))
         });
-        // Without a GIKE_UPDATE proposal the member says nothing about rekeys, so nothing speaks against them.
+        // A member that sends no GIKE_UPDATE proposal does not restrict the rekey algorithms.
         let mut rekey = of(ProtocolId::GIKE_UPDATE).peekable();
         ciphers && (rekey.peek().is_none() || rekey.any(|it| can_rekey(it, policy.rekey.signature)))
     })
@@ -283,14 +295,15 @@ fn can_rekey(proposal: &Proposal, signature: SignatureAlgorithm) -> bool {
         && allows(proposal, &Transform::digital_signature(&signature))
 }
 
-/// Whether the member names this algorithm.
+/// Returns whether the proposal lists the `required` transform.
 fn has(proposal: &Proposal, wanted: &Transform) -> bool {
     proposal
         .of_type(wanted.transform_type)
         .any(|transform| transform == wanted)
 }
 
-/// Whether the member names this algorithm, or none of its type: then it says nothing about that.
+/// Returns whether the proposal lists the `required` transform, or imposes no restriction because
+/// it lists no transform of that type.
 fn allows(proposal: &Proposal, wanted: &Transform) -> bool {
     proposal.of_type(wanted.transform_type).next().is_none() || has(proposal, wanted)
 }

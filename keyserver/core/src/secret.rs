@@ -1,7 +1,8 @@
-//! Secrets that are part of replicated state: erased when dropped, never printed.
+//! Secrets in the replicated state. They are zeroized on drop and never printed.
 //!
-//! They can be serialised, because commands and snapshots have to carry them. Both are sealed before they reach a
-//! disk and travel between key servers only inside mutual TLS; nothing else may serialise them.
+//! The secrets are serialisable because commands and snapshots must carry them. Commands and
+//! snapshots are encrypted before they are written to disk, and are sent between key servers only
+//! over mutual TLS. No other code may serialise these secrets.
 
 use std::fmt;
 
@@ -10,29 +11,29 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// Secret octets inside commands and replicated state.
+/// Secret bytes inside commands and replicated state.
 #[derive(Clone)]
 pub struct SecretBytes(Zeroizing<Vec<u8>>);
 
 impl SecretBytes {
-    /// Takes octets over.
+    /// Takes ownership of `bytes`.
     pub fn new(octets: Vec<u8>) -> Self {
         Self(Zeroizing::new(octets))
     }
 
-    /// Draws `length` octets.
+    /// Generates `length` random bytes.
     pub fn random(length: usize, entropy: &mut dyn gikev2::Entropy) -> Self {
         let mut octets = vec![0; length];
         entropy.fill(&mut octets);
         Self::new(octets)
     }
 
-    /// The octets. Whoever calls this must not copy them anywhere that outlives the secret.
+    /// Returns the secret bytes. The caller must not keep a copy that outlives the secret.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// A copy in the protocol library's own type.
+    /// Copies the bytes into a `gikev2::Secret`.
     pub fn to_secret(&self) -> Secret {
         Secret::from_slice(&self.0)
     }

@@ -1,8 +1,9 @@
-//! One key server: IKE towards members, commands towards the log, and everything between them.
+//! The key server state machine, which connects IKE exchanges with members to the Raft log.
 //!
-//! Events go in through `handle_*`, what is to be done comes out through `poll_*`. Nothing whose content depends on
-//! a key, an SPI, a Sender-ID or a Message ID leaves before the command that fixes it is committed: a registration
-//! is answered and a rekey sent only by [`KeyServer::handle_committed`] and what follows it.
+//! The caller passes events to the `handle_*` methods and collects output from the `poll_*`
+//! methods. A message that depends on a key, an SPI, a Sender-ID or a Message ID is only sent after
+//! the command that assigns the value is committed. Registration responses and rekeys are therefore
+//! only produced during or after [`KeyServer::handle_committed`].
 
 mod acknowledgements;
 mod admin;
@@ -51,18 +52,19 @@ use crate::audit::AuditEvent;
 use crate::log_time::{LogClock, TICK_INTERVAL};
 use crate::state::State;
 
-/// What a key server has to know about itself.
+/// Configuration of one key server.
 pub struct Config {
-    /// Its name, unique among the cooperative key servers.
+    /// Name of this key server, unique within the Raft cluster.
     pub name: String,
-    /// Its own addresses. A rekey leaves from the one that the member registered at, or else from the first of the member's
-    /// family. An unspecified address leaves the choice to the routing table.
+    /// Local addresses of this key server. A rekey is sent from the address that the member
+    /// registered at, or else from the first address of the member's family. With an unspecified
+    /// address, the routing table selects the source.
     pub addresses: Vec<IpAddr>,
     /// UDP port of G-IKEv2, usually 848.
     pub port: u16,
-    /// Most octets of one GSA_REKEY datagram.
+    /// Maximum size of one GSA_REKEY datagram in bytes.
     pub fragment_size: usize,
-    /// Whether a membership ends with the certificate that proved it.
+    /// Whether a member is removed when the certificate that it registered with expires.
     pub ends_with_certificate: bool,
     pub responder: gikev2::responder::Config,
 }
@@ -70,7 +72,7 @@ pub struct Config {
 pub struct KeyServer {
     own: OwnAddress,
     responder: Responder,
-    /// The end of members that speak GDOI, if this key server takes any.
+    /// The GDOI responder and its pending registrations, if this key server serves GDOI.
     gdoi: Option<Gdoi>,
     state: State,
     clock: LogClock,
@@ -78,17 +80,20 @@ pub struct KeyServer {
     doubts: Doubts,
     role: Role,
     term: u64,
-    /// See [`Self::is_current`].
+    /// Whether the local state is known not to come from a stale snapshot. See
+    /// [`Self::is_current`].
     current: bool,
     reset: Option<Reset>,
     lost_evictions: LostEvictions,
     applied_index: u64,
-    /// Through which position every other key server in contact is known to hold the log.
+    /// Highest log index that all other reachable key servers are known to have.
     replicated: u64,
     applied_at: Instant,
-    /// When the last command of its own was made that is applied: the others know the time of then.
+    /// Creation time of the latest applied command that this key server proposed. This is the last
+    /// time update that the other key servers got from it.
     spoke_at: Instant,
-    /// Who proposed the last command that was applied since this key server first knew its role.
+    /// Name of the key server that proposed the last applied command. Commands replayed before the
+    /// first role update are ignored.
     last_proposer: Option<String>,
     proposals: Proposals,
     registrations: Registrations,
@@ -102,7 +107,7 @@ pub struct KeyServer {
     audit: VecDeque<AuditEvent>,
 }
 
-/// Who and where this key server is.
+/// Name, addresses and datagram size limit of this key server.
 struct OwnAddress {
     name: String,
     addresses: Vec<IpAddr>,
@@ -111,8 +116,8 @@ struct OwnAddress {
 }
 
 impl KeyServer {
-    /// A key server that goes on from `state`: empty, or read from a snapshot. `unix_ms` is the wall clock in
-    /// milliseconds.
+    /// Creates a key server from `state`, which is either empty or loaded from a snapshot.
+    /// `unix_ms` is the wall clock in milliseconds.
     pub fn new(
         config: Config,
         state: State,
@@ -162,18 +167,18 @@ impl KeyServer {
         &self.state
     }
 
-    /// The role last told.
+    /// Returns the role that was last passed to `handle_role`.
     pub fn role(&self) -> &Role {
         &self.role
     }
 
-    /// Takes new credentials for members: registrations from now on use them.
+    /// Replaces the IKE credentials. Subsequent registrations use the new credentials.
     pub fn handle_credentials(&mut self, credentials: gikev2::responder::Credentials) {
         self.responder.set_credentials(credentials);
     }
 
-    /// Takes in a datagram that arrived at `local` from `remote`. `unix_ms` is the wall clock in milliseconds; it
-    /// decides whether certificates are valid.
+    /// Processes a datagram that arrived at `local` from `remote`. `unix_ms` is the wall clock in
+    /// milliseconds and is used to validate certificates.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -200,7 +205,7 @@ impl KeyServer {
         self.handle_ike_events(now, entropy);
     }
 
-    /// Does what is due at `now`.
+    /// Processes all timers that have expired at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.responder.handle_timeout(now, entropy);
         self.handle_ike_events(now, entropy);
@@ -211,7 +216,7 @@ impl KeyServer {
         self.advance(now, entropy);
     }
 
-    /// The next datagram to send.
+    /// Returns the next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits
             .pop_front()
@@ -219,12 +224,13 @@ impl KeyServer {
             .or_else(|| self.gdoi.as_mut()?.responder.poll_transmit())
     }
 
-    /// The next thing for the audit trail, or to be done by the process.
+    /// Returns the next audit event. Some events also require the caller to act, such as by
+    /// generating a signing key.
     pub fn poll_audit(&mut self) -> Option<AuditEvent> {
         self.audit.pop_front()
     }
 
-    /// When [`Self::handle_timeout`] is due, and why.
+    /// Returns when [`Self::handle_timeout`] must be called next, with the name of the timer.
     pub fn poll_timeout(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let leads = self.role == Role::Primary;
         let ticks = leads && !self.proposals.has_tick();
@@ -249,7 +255,7 @@ impl KeyServer {
         .min_by_key(|(due, _)| *due)
     }
 
-    /// Everything that may have become possible.
+    /// Runs all pending work that the last event may have unblocked.
     fn advance(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.confirm_state(now, entropy);
         if !self.has_primary() {
@@ -273,7 +279,7 @@ impl KeyServer {
         self.tick(now, entropy);
     }
 
-    /// Name of a group; its number when there is none of it.
+    /// Returns the name of a group, or its ID as a string if the group does not exist.
     pub fn group_name(&self, group_id: u32) -> String {
         self.state
             .group(group_id)
@@ -281,15 +287,16 @@ impl KeyServer {
     }
 }
 
-/// Place of this key server among the others, as the consensus says.
+/// The role of this key server in the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It leads: it plans and delivers rekeys.
+    /// This key server is the Raft leader. It plans and delivers rekeys.
     Primary,
     Secondary {
-        /// Its name, when it is known.
+        /// Name of the primary, if known.
         primary: Option<String>,
     },
-    /// Nobody leads that this one could reach: nothing is committed, and only what is committed already is granted.
+    /// No Raft leader is reachable. Nothing can be committed, so members only receive keys and
+    /// Sender-IDs that are already committed.
     NoQuorum,
 }

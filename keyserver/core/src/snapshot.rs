@@ -1,16 +1,17 @@
-//! Octets of commands, outcomes and whole states: a version octet, then postcard.
+//! Binary encoding of commands, outcomes and snapshots: a version byte followed by postcard data.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::CodecError;
 
-/// Writes `value` behind the version octet `format`.
+/// Encodes `value`, prefixed with the version byte `format`.
 pub(crate) fn encode<T: Serialize>(format: u8, value: &T) -> Result<Vec<u8>, CodecError> {
     postcard::to_extend(value, vec![format]).map_err(CodecError::Encode)
 }
 
-/// As [`encode`], with an addition behind the value, if there is one. What has none stays as key servers of earlier releases read it.
+/// Encodes `value` like [`encode`] and appends an optional extension. Without an extension, the
+/// output stays readable by earlier releases.
 pub(crate) fn encode_with<T: Serialize, A: Serialize>(
     format: u8,
     value: &T,
@@ -23,14 +24,15 @@ pub(crate) fn encode_with<T: Serialize, A: Serialize>(
     }
 }
 
-/// Reads a value written by [`encode`] with the same version, to the last octet.
+/// Decodes a value written by [`encode`]. Fails on a different version or trailing bytes.
 pub(crate) fn decode<T: DeserializeOwned>(format: u8, octets: &[u8]) -> Result<T, CodecError> {
     let (value, rest) = decode_first(format, octets)?;
     end(rest)?;
     Ok(value)
 }
 
-/// Reads a value written with the same version, and gives what follows it: to [`addition`], or to [`end`].
+/// Checks the version and decodes the leading value. Also returns the remaining bytes, to pass to
+/// [`decode_extension`] or [`ensure_consumed`].
 pub(crate) fn decode_first<T: DeserializeOwned>(
     format: u8,
     octets: &[u8],
@@ -45,7 +47,7 @@ pub(crate) fn decode_first<T: DeserializeOwned>(
     postcard::take_from_bytes(rest).map_err(CodecError::Decode)
 }
 
-/// Reads the addition of a value written by [`encode_with`], if there is one.
+/// Decodes the extension written by [`encode_with_extension`], if present.
 pub(crate) fn addition<A: DeserializeOwned>(rest: &[u8]) -> Result<Option<A>, CodecError> {
     if rest.is_empty() {
         return Ok(None);
@@ -55,7 +57,7 @@ pub(crate) fn addition<A: DeserializeOwned>(rest: &[u8]) -> Result<Option<A>, Co
     Ok(Some(addition))
 }
 
-/// Refuses octets behind a value.
+/// Fails if bytes remain after a decoded value.
 pub(crate) fn end(rest: &[u8]) -> Result<(), CodecError> {
     match rest.len() {
         0 => Ok(()),

@@ -1,7 +1,8 @@
-//! The admin endpoint: JSON over HTTP/1.1 with mutual TLS.
+//! The admin API: JSON over HTTP/1.1 with mutual TLS.
 //!
-//! It translates between HTTP and the runner. Who may use it is decided by the authority in `admin.tls.clientTrustFile`, and who
-//! may only read by `admin.readers` and `admin.administrators`.
+//! Handlers forward HTTP requests to the event loop. Clients need a certificate issued by a CA in
+//! `admin.tls.clientTrustFile`. `admin.readers` and `admin.administrators` determine which clients
+//! are read-only.
 
 mod peers;
 mod response;

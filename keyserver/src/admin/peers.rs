@@ -1,4 +1,4 @@
-//! Changes among the key servers themselves.
+//! Admin API handlers that transfer Raft leadership and remove key servers from the cluster.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::response::{Answer, Refusal, refuse};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
-/// How long a new leader may take to prove that it leads.
+/// Maximum time to wait for a newly elected leader to confirm its leadership.
 const CONFIRMATION: Duration = Duration::from_secs(1);
 
 pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> Answer<()> {
@@ -24,12 +24,13 @@ pub(super) async fn remove_peer(
     Path(name): Path<String>,
 ) -> Answer<()> {
     let mut links = runner.ask(|_, links| links.clone()).await?;
-    // One that has just taken over from the key server that is to go proves itself first.
+    // This node may have just taken over from the key server being removed, so wait until its
+    // leadership is confirmed.
     if links.raft.is_leader() {
         let proven = links
             .role
             .wait_for(|role| matches!(role, Role::Primary { .. }));
-        // Without it the next line answers.
+        // Ignore a timeout here, because `check_primary` below returns the error.
         let _ = tokio::time::timeout(CONFIRMATION, proven).await;
     }
     links.check_primary()?;
@@ -41,7 +42,8 @@ pub(super) async fn remove_peer(
         Err(error) => error,
     };
     let code = match &error {
-        // It leads: the next primary removes it, and the administrator is told who that is.
+        // The leader cannot remove itself. Transfer leadership and redirect the client to the new
+        // primary.
         RemovalError::Leads(_) => {
             let next = links.hand_over().await;
             let next = next.ok_or_else(nobody_takes_over)?;

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
-/// A refusal as an HTTP answer.
+/// An error response of the admin API.
 pub(super) struct Refusal(ErrorBody);
 
 impl IntoResponse for Refusal {

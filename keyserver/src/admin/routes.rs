@@ -1,4 +1,4 @@
-//! Paths of the admin API.
+//! Routes and handlers of the admin API.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ use crate::runner::RunnerHandle;
 
 const LARGEST_BODY: usize = 4 << 20;
 
-/// All routes of the admin API. Only the administrators of `access` may make changes and export keys.
+/// Builds the admin API router. Only clients that `access` identifies as administrators may make
+/// changes or export keys.
 pub fn router(runner: RunnerHandle, access: Access) -> Router {
     let name = "{name}";
     let group_methods = put(put_group).get(group).delete(delete_group);
@@ -214,7 +215,7 @@ async fn departed(
 ) -> Result<Response, Refusal> {
     let ids = body(request)?.registration_ids;
     let object = ids.join(", ");
-    // What is no registration ID is in no list either.
+    // Skip malformed registration IDs, which cannot match any member.
     let ids = ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok());
     let request = AdminRequest::Departed {
         group,
@@ -223,7 +224,7 @@ async fn departed(
     Ok(about(object, changed(&runner, request).await))
 }
 
-/// What a rekey replaces beside the keys that are in use.
+/// Lists the options set in a rekey request, for the audit log.
 fn what_changes(request: &RekeyRequest) -> String {
     let parts = [
         (request.replace, "replace"),

@@ -1,4 +1,4 @@
-//! Where the admin endpoint listens.
+//! TCP listener and connection limits of the admin API.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use runtime::https::{Endpoint, LONGEST_PAUSE};
 use tokio::net::TcpListener;
 
-/// Bounds of the admin endpoint: requests are short, and waiting for a commit is bounded.
+/// Connection limits of the admin API. They can be low because requests are short and the wait for
+/// a Raft commit is bounded.
 pub const ENDPOINT: Endpoint = Endpoint {
     name: "admin",
     most_connections: 64,
@@ -14,7 +15,7 @@ pub const ENDPOINT: Endpoint = Endpoint {
     longest_connection: Duration::from_secs(60),
 };
 
-/// Why the admin endpoint does not start.
+/// Failure to bind the admin API listener.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "admin.listen {address}: {cause}; another process uses it, or it is no address of this host"

@@ -1,4 +1,5 @@
-//! Signing keys of groups: given out, taken in, replaced. Keys are made and encrypted off the async tasks.
+//! Admin API handlers that export, import and rotate group signing keys. Key generation and
+//! encryption run on blocking threads.
 
 use axum::extract::{Json, Path, State};
 use axum::response::Response;
@@ -125,7 +126,7 @@ fn no_key(group: &str) -> Refusal {
     refuse(ErrorCode::GroupNotFound, message)
 }
 
-/// The label with the next number at its end: `wan`, `wan-2`, `wan-3`.
+/// Returns the label with its numeric suffix incremented: `wan`, `wan-2`, `wan-3`.
 fn next_label(present: &str) -> String {
     let counted = present.rsplit_once('-').and_then(|(name, number)| {
         let number: u32 = number.parse().ok()?;

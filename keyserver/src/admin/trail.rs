@@ -1,5 +1,5 @@
-//! Who asked for what: each request that may change something, or give out a key, is told in the log. Clients whose certificate
-//! is for reading alone are refused here.
+//! Audit logging and authorization for the admin API. Every request that can change state or export
+//! a key is logged, and is rejected if the client is read-only.
 
 use std::sync::Arc;
 
@@ -16,27 +16,29 @@ use super::response::refuse;
 use crate::config::Access;
 use crate::messages;
 
-/// Most characters of what a client wrote in one line of the log.
+/// Maximum number of characters of a client-supplied value in the audit log.
 const LONGEST: usize = 256;
 
-/// What a request is about beside what its path says.
+/// Response extension that holds the `object` field of the audit log, such as the name of the
+/// evicted member.
 #[derive(Clone)]
 struct Object(String);
 
-/// Lets the trail say what the request with this answer was about.
+/// Attaches the request's target object to the response, for the audit log.
 pub(super) fn about(object: impl Into<String>, answer: impl IntoResponse) -> Response {
     let mut response = answer.into_response();
     response.extensions_mut().insert(Object(object.into()));
     response
 }
 
-/// Passes requests on, except those of readers that would change something.
+/// Rejects mutating requests from read-only clients and writes every mutating request to the audit
+/// log.
 pub(super) async fn follow(
     State(access): State<Arc<Access>>,
     request: Request,
     next: Next,
 ) -> Response {
-    // No answer to a GET holds a key.
+    // GET responses never contain keys, so they need neither authorization nor auditing.
     if matches!(*request.method(), Method::GET | Method::HEAD) {
         return next.run(request).await;
     }
@@ -45,7 +47,8 @@ pub(super) async fn follow(
         .as_ref()
         .and_then(|caller| certificate::subject(caller.certificate.as_ref()?).ok());
     let asked = format!("{} {}", request.method(), request.uri().path());
-    // In a task of its own: who hangs up before the answer is in the log all the same.
+    // Use a separate task so that the request is logged even if the client disconnects before the
+    // response.
     let answered = tokio::spawn(async move {
         let response = match refusal(&access, subject.as_deref()) {
             Some(refusal) => refuse(ErrorCode::Forbidden, refusal).into_response(),
@@ -59,7 +62,8 @@ pub(super) async fn follow(
     })
 }
 
-/// Why a client may change nothing, if it may not. One without a readable certificate is nobody.
+/// Returns the reason to deny write access, or `None` if the client is an administrator. A client
+/// without a parsable certificate subject is denied.
 fn refusal(access: &Access, subject: Option<&str>) -> Option<String> {
     let Some(subject) = subject else {
         return Some("the subject of the client's certificate cannot be read".to_owned());
@@ -81,7 +85,8 @@ fn write(caller: Option<&Caller>, subject: Option<&str>, asked: &str, response: 
         None if response.status().is_success() => "Done".to_owned(),
         None => response.status().as_u16().to_string(),
     };
-    // All that a client wrote is a string here, and no `Display`: so the log escapes line breaks and the like.
+    // Log client-supplied values as strings rather than through `Display`, so that line breaks and
+    // other control characters are escaped.
     tell!(
         &messages::ADMIN_REQUEST,
         subject,
@@ -94,7 +99,7 @@ fn write(caller: Option<&Caller>, subject: Option<&str>, asked: &str, response: 
     );
 }
 
-/// The group that a path names.
+/// Extracts the group name from a `METHOD /v1/groups/NAME` request line.
 fn group(asked: &str) -> Option<&str> {
     let (_, group) = asked.split_once(" /v1/groups/")?;
     group.split('/').next().filter(|name| name.len() <= LONGEST)

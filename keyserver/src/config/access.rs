@@ -1,16 +1,18 @@
-//! Decides from the subject of its certificate whether a client of the admin API may change anything.
+//! Authorizes admin API clients as administrators or read-only, based on their certificate subject.
 
 use crds::identity::{IdentityKind, IdentityPattern};
 
-/// A subject with this attribute belongs to a reader, unless it is listed as an administrator.
+/// Subject attribute that makes a client read-only, unless the client is listed as an
+/// administrator.
 const READERS_UNIT: &str = "ou=readers";
 
-/// Patterns of subjects, as RFC 4514 writes them.
+/// Access rules of the admin API, as certificate subject patterns in RFC 4514 format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
     /// Clients that may only read. Case, spaces and the order of the attributes do not matter.
     pub readers: Vec<String>,
-    /// If there are any, all other clients may only read. These must match exactly.
+    /// Clients that may make changes. If the list is not empty, all other clients are read-only.
+    /// These patterns are matched without normalization.
     pub administrators: Vec<String>,
 }
 
@@ -33,15 +35,15 @@ fn matches(pattern: &str, subject: &str) -> bool {
     IdentityPattern { kind, value }.matches(kind, subject)
 }
 
-/// Returns whether `subject` matches `pattern` in any order and case. OpenSSL shows the attributes in the opposite order of
-/// RFC 4514.
+/// Returns whether `subject` matches `pattern` in any order and case. OpenSSL shows the attributes
+/// in the opposite order of RFC 4514.
 fn resembles(pattern: &str, subject: &str) -> bool {
     let (wanted, mut given) = (attributes(pattern), attributes(subject));
     let is_given = |wanted: &String| given.iter().any(|given| matches(wanted, given));
     if wanted.len() == given.len() && wanted.iter().all(is_given) {
         return true;
     }
-    // A `*` may also stand for several attributes.
+    // A `*` may also match several attributes.
     let forwards = given.join(",");
     given.reverse();
     let loose = wanted.join(",");

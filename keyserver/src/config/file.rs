@@ -1,4 +1,4 @@
-//! The rules that the values of the file must keep.
+//! Validation of the configuration file's values.
 
 use std::net::IpAddr;
 
@@ -10,27 +10,28 @@ use crds::key_server_config::{
 use super::Environment;
 use crate::raft::InitialMember;
 
-/// Seconds that a connection between key servers lives at least.
+/// Minimum configurable lifetime of a connection between key servers, in seconds.
 const SHORTEST_CONNECTION: u64 = 60;
 
-/// Field, and what is wrong with it.
+/// A validation error: the field path and the message.
 pub(super) type FieldError = (String, String);
 
 fn refuse<T>(field: impl Into<String>, what: impl Into<String>) -> Result<T, FieldError> {
     Err((field.into(), what.into()))
 }
 
-/// What the file and the environment say together.
+/// Settings merged from the configuration file and the environment.
 pub(super) struct Resolved {
     pub(super) name: String,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) priority: u8,
-    /// `host:port` by which the others reach this key server's consensus endpoint.
+    /// `host:port` at which peers reach this key server's Raft listener.
     pub(super) own_address: String,
     pub(super) initial_members: Vec<InitialMember>,
 }
 
-/// Checks what the types cannot say, and fills in what the environment holds.
+/// Validates the constraints that deserialization cannot enforce, and fills in missing values from
+/// the environment.
 pub(super) fn resolve(
     file: &KeyServerConfig,
     environment: &Environment,

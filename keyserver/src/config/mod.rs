@@ -1,4 +1,5 @@
-//! The configuration file of a key server: YAML, checked once, every mistake named with its field.
+//! Loads and validates the key server's YAML configuration. Every validation error names the
+//! offending field.
 
 mod access;
 mod file;
@@ -25,53 +26,54 @@ use crate::raft_types::KeyServerNode;
 pub use access::Access;
 use file::resolve;
 
-/// A checked configuration. Paths are as seen from the working directory.
+/// A validated configuration. Relative paths are relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Name, unique in the group of key servers.
+    /// Name of this key server, unique in the Raft cluster.
     pub name: String,
-    /// Where the state is kept.
+    /// Directory that holds the persistent state.
     pub data_directory: PathBuf,
-    /// File with the key that seals the state.
+    /// File containing the key that encrypts the state at rest.
     pub sealing_key_file: PathBuf,
-    /// 1 to 100; the highest becomes primary at first formation.
+    /// Priority from 1 to 100. The key server with the highest priority becomes primary when the
+    /// cluster is bootstrapped.
     pub priority: u8,
     pub ike: Ike,
-    /// Who this key server is to members.
+    /// IKE identity that this key server presents to members.
     pub identity: IdentityPattern,
-    /// How members prove who they are.
+    /// Credentials for authenticating members.
     pub authentication: Authentication,
-    /// Where and how it works with the other key servers.
+    /// Raft listener, TLS files and initial cluster members.
     pub cooperative: Cooperative,
     pub admin: Admin,
-    /// The endpoint for probes and Prometheus.
+    /// HTTP endpoint for health probes and Prometheus metrics.
     pub metrics: Option<MetricsConfig>,
-    /// Times of the consensus.
+    /// Raft intervals and timeouts.
     pub timing: Timing,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ike {
-    /// Own addresses to listen on; an unspecified address stands for all of its family.
+    /// Local addresses to listen on. `0.0.0.0` or `::` means all addresses of that family.
     pub addresses: Vec<IpAddr>,
     /// G-IKEv2 port.
     pub port: u16,
-    /// Port for members behind address translation.
+    /// NAT traversal (NAT-T) port.
     pub nat_traversal_port: u16,
 }
 
-/// What the file may leave to the environment, so that one file serves all replicas. The file
-/// decides where both speak.
+/// Settings read from environment variables, so that all replicas can share one configuration file.
+/// Values in the file take precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     /// `GETVPN_NAME`: name of this key server.
     pub name: Option<String>,
-    /// `GETVPN_ADDRESSES`: its addresses for members, separated by commas.
+    /// `GETVPN_ADDRESSES`: comma-separated IP addresses on which this key server serves members.
     pub addresses: Option<String>,
 }
 
 impl Environment {
-    /// The environment of this process; an empty variable counts as absent.
+    /// Reads the environment variables of this process. An empty variable is treated as unset.
     pub fn of_process() -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Self {
@@ -81,64 +83,65 @@ impl Environment {
     }
 }
 
-/// Work with the other key servers.
+/// Settings for Raft communication between key servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cooperative {
-    /// Where it listens for them.
+    /// Listen address for Raft connections.
     pub listen: SocketAddr,
-    /// How it proves itself to them and whom it accepts.
+    /// Certificate, private key and CA bundle for mutual TLS with Raft peers.
     pub tls: TlsFiles,
-    /// `host:port` by which the others reach it.
+    /// `host:port` at which peers reach this key server.
     pub own_address: String,
-    /// Who forms the group, in order.
+    /// Key servers that bootstrap the Raft cluster, in configuration order.
     pub initial_members: Vec<InitialMember>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admin {
     pub listen: SocketAddr,
-    /// Address told to others.
+    /// Advertised `host:port` of the admin API.
     pub address: String,
     pub access: Access,
-    /// How it proves itself and which clients it accepts.
+    /// Server certificate, private key and client CA bundle.
     pub tls: TlsFiles,
 }
 
-/// Why a configuration cannot be used. Each message names the file and the field.
+/// An error loading the configuration. Each message names the file and the field.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("{}: {cause}", path.display())]
     File {
         path: PathBuf,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
-    /// The text is not what is expected.
+    /// The file is not valid YAML or does not match the schema.
     #[error("{}{position}: {what}", path.display())]
     Syntax {
         path: PathBuf,
-        /// `:line:column`, where known.
+        /// `:line:column`, or empty if the position is unknown.
         position: String,
         what: String,
     },
-    /// A field has a value it must not have.
+    /// A field has an invalid value.
     #[error("{}: {field}: {what}", path.display())]
     Field {
         path: PathBuf,
-        /// The field, with the fields around it.
+        /// Full path of the field, such as `ike.port`.
         field: String,
-        /// What is wrong and what to do.
+        /// Description of the problem and its remedy.
         what: String,
     },
 }
 
 impl Config {
-    /// Reads and checks `path`. Relative paths in it are relative to its directory.
+    /// Reads and validates the configuration file at `path`. Relative paths in the file are
+    /// resolved against its directory.
     pub fn load(path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
         Self::parse(&read(path)?, path, environment)
     }
 
-    /// Checks `text`, which was read from `path`.
+    /// Parses and validates `text`, the contents of the file at `path`.
     pub fn parse(text: &str, path: &Path, environment: &Environment) -> Result<Self, ConfigError> {
         let file: KeyServerConfig = parse(text, path)?;
         let resolved = resolve(&file, environment).map_err(|(field, what)| ConfigError::Field {
@@ -208,8 +211,8 @@ impl Config {
         })
     }
 
-    /// Whether both agree in everything but what is followed while a key server runs: what [`Self::roster`] and
-    /// [`Self::certificate_renew_before_seconds`] give.
+    /// Returns whether the two configurations are equal apart from the settings that are reloaded
+    /// at runtime: [`Self::roster`] and [`Self::certificate_renew_before_seconds`].
     pub fn differs_only_in_what_is_followed(&self, other: &Self) -> bool {
         let mut same = self.clone();
         if let Some(metrics) = &mut same.metrics {
@@ -223,7 +226,8 @@ impl Config {
         same == *other
     }
 
-    /// [`MetricsConfig::certificate_renew_before_seconds`], also where nothing is published.
+    /// Returns [`MetricsConfig::certificate_renew_before_seconds`], or its default if metrics are
+    /// disabled.
     pub fn certificate_renew_before_seconds(&self) -> u64 {
         self.metrics
             .map_or_else(default_certificate_renew_before, |metrics| {
@@ -231,14 +235,15 @@ impl Config {
             })
     }
 
-    /// The configured key servers, for people.
+    /// Returns the names of the configured key servers as a comma-separated list.
     pub fn key_server_names(&self) -> String {
         let members = self.cooperative.initial_members.iter();
         let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
         names.join(", ")
     }
 
-    /// What the others are told about this key server, and who they are.
+    /// Returns this key server's advertised node information and the list of configured key
+    /// servers.
     pub fn roster(&self) -> Roster {
         Roster {
             own: KeyServerNode {
@@ -254,8 +259,8 @@ impl Config {
     }
 }
 
-/// The address others use for what listens on `listen`: where that is every address of the host,
-/// the host by which the others know this key server.
+/// Returns the address to advertise for `listen`. A wildcard IP address is replaced by the host of
+/// the advertised Raft address.
 fn told_address(listen: SocketAddr, own_address: &str) -> String {
     match own_address.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),

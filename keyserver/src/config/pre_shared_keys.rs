@@ -1,4 +1,4 @@
-//! The file with one key per member.
+//! Parser for the file of per-member pre-shared keys.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use super::{ConfigError, parse, read};
 
 pub struct PreSharedKey {
     pub identity: IdentityPattern,
-    /// At least 16 octets.
+    /// The key, at least 16 bytes long.
     pub key: Zeroizing<Vec<u8>>,
 }
 
@@ -21,8 +21,7 @@ struct PreSharedKeyFile {
     key: String,
 }
 
-/// Reads the pre-shared keys in `path`.
-/// Errors: [`ConfigError`], which never shows a key.
+/// Reads the pre-shared keys from `path`. A returned [`ConfigError`] never contains a key.
 pub fn pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigError> {
     let text = read(path)?;
     let entries: Vec<PreSharedKeyFile> = parse(&text, path)?;

@@ -1,4 +1,4 @@
-//! Good and bad configurations.
+//! Tests of configuration parsing and validation.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ fn parse_with(text: &str, environment: &Environment) -> Result<Config, String> {
         .map_err(|error| error.to_string())
 }
 
-/// The file of a StatefulSet: the same for all replicas.
+/// A configuration file shared by all replicas of a StatefulSet.
 const SHARED: &str = r#"
 dataDirectory: /var/lib/getvpn
 sealingKeyFile: /etc/getvpn/sealing/key
@@ -75,7 +75,7 @@ fn one_file_serves_all_replicas_and_the_environment_tells_them_apart() {
     assert_eq!(second.cooperative.own_address, "g-ks-1.elsewhere:9000");
     assert_eq!(second.admin.address, "g-ks-1.elsewhere:9444");
     assert_eq!(second.priority, 95);
-    // A replica of a grown set may start before the file names it.
+    // After a scale-up, a new replica may start before the configuration file lists it.
     let third = parse_with(SHARED, &environment("g-ks-2", "10.1.0.9")).expect("valid");
     assert_eq!(third.cooperative.own_address, "g-ks-2.g-ks.ns.svc:9443");
     assert!(!third.roster().names("g-ks-2"));

@@ -1,18 +1,18 @@
-//! Labels of a key server's figures.
+//! Label sets of the key server's metrics.
 
 use prometheus_client::encoding::EncodeLabelSet;
 
-/// Label of a figure that exists once per group.
+/// Label of a per-group metric.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct GroupLabel {
     pub group: String,
 }
 
-/// What a group is called and numbered.
+/// Labels that map a group's name to its group ID.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct GroupInfoLabel {
     pub group: String,
-    /// Its number, by which members know it.
+    /// Numeric group ID that members use to register.
     pub group_id: u32,
 }
 
@@ -21,14 +21,14 @@ pub struct ResultLabel {
     pub result: &'static str,
 }
 
-/// How a rekey ended.
+/// The outcome of a rekey.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RekeyResult {
-    /// All who can acknowledged it.
+    /// Every member that supports acknowledgements acknowledged the rekey.
     Acknowledged,
-    /// Somebody who can did not.
+    /// At least one member that supports acknowledgements did not acknowledge the rekey.
     SilentMembers,
-    /// It could not be made.
+    /// The rekey could not be created.
     Failed,
 }
 
@@ -42,12 +42,13 @@ impl RekeyResult {
     }
 }
 
-/// How a registration ended.
+/// The outcome of a registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegistrationResult {
-    /// The member has keys.
+    /// The member received the group keys.
     Granted,
-    /// It has keys, though nothing could be committed.
+    /// The member received the group keys, but the registration was not committed because there was
+    /// no quorum.
     WithoutQuorum,
     Refused,
 }
@@ -67,14 +68,14 @@ pub struct ReasonLabel {
     pub reason: &'static str,
 }
 
-/// Label of a count of key servers.
+/// Reachability label of the voter count metric.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct StateLabel {
     /// `reachable` or `unreachable`.
     pub state: &'static str,
 }
 
-/// Label of what is exchanged with another key server.
+/// Labels of the per-peer message and byte counters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PeerLabel {
     /// Name of the other key server.
@@ -83,9 +84,9 @@ pub struct PeerLabel {
     pub direction: &'static str,
 }
 
-/// Label of a certificate.
+/// Label of the certificate expiry and renewal metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct UseLabel {
-    /// What the certificate is for.
+    /// Purpose of the certificate: `cooperative`, `admin` or `ike`.
     pub r#use: &'static str,
 }

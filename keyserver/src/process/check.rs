@@ -1,4 +1,4 @@
-//! What `keyserver check` says.
+//! The `keyserver check` subcommand.
 
 use std::path::{Path, PathBuf};
 
@@ -12,8 +12,8 @@ use crate::ike;
 use crate::storage::SealingKey;
 use crate::volume::Room;
 
-/// Checks everything that can be checked without changing anything. Gives a summary for people.
-/// Errors: The first thing that would keep the key server from working.
+/// Validates the configuration and credentials without side effects, and returns a human-readable
+/// summary. Fails on the first problem that would keep the key server from working.
 pub fn check(path: &Path) -> Result<String, ProcessError> {
     let config = Config::load(path, &Environment::of_process())?;
     SealingKey::from_file(&config.sealing_key_file)?;
@@ -29,7 +29,8 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
         config.name,
         config.key_server_names()
     );
-    // Without a volume there is nothing to tell yet: it is made at the first start.
+    // Omit the free space if the data directory does not exist yet. The directory is created on
+    // first start.
     if let Ok(room) = Room::of(&config.data_directory) {
         summary.push_str(&format!("\ndataDirectory: {room}"));
     }
@@ -39,19 +40,21 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
     Ok(summary)
 }
 
-/// What may keep others from connecting.
+/// Validates the TLS files, and returns a warning if other key servers would reject this key
+/// server's certificate.
 fn tls_doubts(config: &Config) -> Result<Option<String>, ProcessError> {
     let doubt = |field, files, address: &str| {
         tls::doubt(files, host_of(address)).map_err(|source| ProcessError::Tls { field, source })
     };
-    // Administrators may trust another authority than that of their own certificates.
+    // Ignore warnings for the admin certificate, because clients may trust a CA other than the one
+    // that issued their certificates.
     doubt("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (&config.cooperative.tls, &config.cooperative.own_address);
     let found = doubt("cooperative.tls", files, address)?;
     Ok(found.map(|why| format!("cooperative.tls: other key servers will refuse this one: {why}")))
 }
 
-/// Files that nobody else should read.
+/// Returns the paths of the key files, which other users must not be able to read.
 fn secrets(config: &Config) -> Vec<PathBuf> {
     let authentication = &config.authentication;
     let mut files = vec![

@@ -1,4 +1,4 @@
-//! Certificates and keys from files, at the start and whenever the files change.
+//! Loads certificates and keys at startup and reloads them when the files change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::ike;
 use crate::metrics::{Metrics, UseLabel};
 
-/// Everything read from files besides configuration and store.
+/// The key server's TLS and IKE credentials.
 pub(super) struct Credentials {
     pub(super) peer_server: rustls::ServerConfig,
     pub(super) peer_client: rustls::ClientConfig,
@@ -54,20 +54,20 @@ fn admin(config: &Config) -> Result<rustls::ServerConfig, ProcessError> {
     })
 }
 
-/// What is published about certificates, and what it follows from beside them.
+/// The certificate expiry and renewal metrics, and the setting that determines the renewal time.
 pub(super) struct Dates {
     pub(super) metrics: Metrics,
-    /// [`Config::certificate_renew_before_seconds`], as the configuration has it now.
+    /// Current value of [`Config::certificate_renew_before_seconds`].
     pub(super) renew_before: watch::Receiver<u64>,
 }
 
-/// What a set of files is for, and how to read it again.
+/// A set of credential files that is watched for changes.
 struct Source {
-    /// Label of the metric, and word of the log.
+    /// Value of the `use` metric label and log field.
     purpose: &'static str,
     certificate: Option<PathBuf>,
     watched: Watched,
-    /// What was wrong with the files at the last try, if they could not be used.
+    /// Error message of the last reload attempt, if it failed.
     refused: Option<String>,
 }
 
@@ -81,8 +81,8 @@ impl Source {
         }
     }
 
-    /// Reads the files with `load` when they changed, or when the last try failed: the files of a
-    /// pair may have been written one after the other.
+    /// Calls `load` if the files changed or the last attempt failed. Retrying is needed because a
+    /// certificate and its key may not be written at the same time.
     fn renew<T>(
         &mut self,
         dates: &Dates,
@@ -134,7 +134,7 @@ impl Source {
     }
 }
 
-/// The files of all credentials, watched. Make it before [`Credentials::load`].
+/// Watchers for all credential files. Create them before calling [`Credentials::load`].
 pub(super) struct Sources {
     cooperative: Source,
     admin: Source,
@@ -161,7 +161,7 @@ impl Sources {
         }
     }
 
-    /// Publishes when the certificates in use end, and when they are to be renewed.
+    /// Updates the expiry and renewal metrics of the certificates in use.
     pub(super) fn observe(&self, dates: &Dates) {
         for source in [&self.cooperative, &self.admin, &self.ike] {
             source.observe(dates);
@@ -169,7 +169,7 @@ impl Sources {
     }
 }
 
-/// Where renewed credentials go.
+/// Channels that deliver reloaded credentials to the tasks that use them.
 pub(super) struct Renewals {
     pub(super) peer_server: watch::Sender<Arc<rustls::ServerConfig>>,
     pub(super) peer_client: watch::Sender<Arc<rustls::ClientConfig>>,
@@ -177,7 +177,8 @@ pub(super) struct Renewals {
     pub(super) ike: mpsc::Sender<ike::Credentials>,
 }
 
-/// Reads credentials again whenever their files change; a file that cannot be used changes nothing.
+/// Reloads credentials whenever their files change. If a file is invalid, the previous credentials
+/// stay active.
 pub(super) async fn renew(
     config: Config,
     mut sources: Sources,

@@ -1,4 +1,4 @@
-//! The whole process: reads the configuration, starts every part, and ends them in order.
+//! Process lifecycle: loads the configuration, starts all components and shuts them down in order.
 
 mod check;
 mod credentials;
@@ -32,7 +32,7 @@ use crate::runner::{Links, Runner, RunnerApplication, RunnerHandle};
 use crate::storage::{SealingKey, StorageError, Store};
 use crate::udp::{Sockets, UdpError};
 
-/// Why the process ended.
+/// A fatal error of the key server process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
     #[error(transparent)]
@@ -41,11 +41,11 @@ pub enum ProcessError {
     Storage(#[from] StorageError),
     #[error("{field}: {source}")]
     Tls {
-        /// The field of the configuration.
+        /// Name of the configuration field.
         field: &'static str,
         source: TlsError,
     },
-    /// Credentials of the registration protocol.
+    /// The IKE credentials could not be loaded.
     #[error(transparent)]
     Ike(#[from] IkeError),
     #[error(transparent)]
@@ -54,21 +54,21 @@ pub enum ProcessError {
     Admin(#[from] AdminError),
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
-    /// The endpoint for probes and Prometheus.
+    /// The health and metrics listener could not be bound.
     #[error("metrics.listen: {0}")]
     Metrics(String),
     #[error("{0}")]
     Environment(String),
-    /// The consensus stopped by itself.
+    /// Raft stopped unexpectedly.
     #[error("the consensus stopped: {0}")]
     Stopped(String),
-    /// The task that owns the state ended.
+    /// The event loop task, which owns the key server state, exited.
     #[error("the key server's main task ended: {0}")]
     Runner(String),
 }
 
 impl ProcessError {
-    /// The exit code that tells this cause.
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Storage(error) => error.exit_code(),
@@ -89,17 +89,17 @@ impl ProcessError {
     }
 }
 
-/// Why the key server stopped without a failure.
+/// The reason for a clean shutdown of the key server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
     Signal,
-    /// Its log diverged and was discarded. The program must start again.
+    /// The Raft log diverged from the leader's and was discarded. The process must restart.
     Diverged,
-    /// Its memory comes from a snapshot. The program must start again.
+    /// The virtual machine was restored from a memory snapshot. The process must restart.
     MachineRestored,
 }
 
-/// Runs the key server of the configuration at `path` until it has to stop or fails.
+/// Runs the key server with the configuration at `path` until it has to stop or fails.
 pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     let mut generation = VmGeneration::watch();
     let environment = Environment::of_process();
@@ -172,7 +172,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
         renewed: metrics.connections_renewed.clone(),
     };
     let consensus = Consensus::start(settings, store, application).await?;
-    // The runner is there: it ends only after the consensus.
+    // The send cannot fail, because the event loop outlives Raft.
     let _ = links.send(consensus.links.clone());
     tasks.spawn(runtime::https::serve(
         admin::ENDPOINT,
@@ -184,7 +184,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     let Links { role, waiting, .. } = &consensus.links;
     let (role, waiting) = (role.clone(), waiting.subscribe());
     tasks.spawn(readiness::watch(health.clone(), role, waiting));
-    // These two watch files for ever; nothing waits for their end.
+    // The two file watchers never finish, so shutdown does not wait for them.
     let mut watchers = JoinSet::new();
     watchers.spawn(roster::follow(
         path.to_owned(),
@@ -195,7 +195,8 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
         renew_before,
     ));
     watchers.spawn(credentials::renew(config, sources, renewals, dates));
-    // Not once there is a primary: the other key servers may be started after this one.
+    // Notify the service manager without waiting for a primary, because the other key servers may
+    // only be started after this one.
     runtime::notify::serving(&health);
 
     let store = consensus.links.store.clone();
@@ -203,7 +204,8 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     let ended = tokio::select! {
         biased;
         () = generation.changed() => {
-            // Nothing more may be sent, and leadership must not be transferred as if the state were current.
+            // Nothing more may be sent, and leadership must not be transferred as if the state were
+            // current.
             running.abort();
             tell!(&messages::MACHINE_RESTORED);
             return Ok(Stop::MachineRestored);
@@ -235,7 +237,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     ended
 }
 
-/// Waits for the signal to end, or for what cannot be gone on from.
+/// Waits for the shutdown signal or for a fatal Raft or storage error.
 async fn until_failure(
     mut failure: watch::Receiver<Option<StorageError>>,
     consensus: &Consensus<RunnerApplication>,
@@ -245,7 +247,8 @@ async fn until_failure(
     loop {
         let running = metrics.borrow_and_update().running_state.clone();
         if let Err(fatal) = running {
-            // A failed store shows here first; its own words say more.
+            // A storage failure surfaces as a Raft error first. Prefer the store's error, which is
+            // more specific.
             if let Some(error) = failure.borrow().clone() {
                 return Err(error.into());
             }
@@ -268,12 +271,13 @@ async fn until_failure(
     }
 }
 
-/// Hands leadership on first, so that the others need not wait for a timeout.
+/// Stops Raft and all tasks. Leadership is transferred first so that peers need not wait for an
+/// election timeout.
 async fn stop(consensus: Consensus<RunnerApplication>, trigger: Trigger, mut tasks: JoinSet<()>) {
     consensus.shutdown().await;
     trigger.fire();
     let finished = async { while tasks.join_next().await.is_some() {} };
-    // What has not ended by then is cut off.
+    // Tasks still running after the timeout are aborted.
     let _ = tokio::time::timeout(Duration::from_secs(2), finished).await;
     tasks.shutdown().await;
 }

@@ -1,11 +1,12 @@
-//! Says whether members that register here are served, and if not, why.
+//! Readiness check: reports whether this key server can serve registrations, and the reason if it
+//! cannot.
 
 use runtime::health::Health;
 use tokio::sync::watch;
 
 use crate::raft::Role;
 
-/// Follows the role until the consensus ends.
+/// Updates readiness on every role change until Raft stops.
 pub(super) async fn watch(
     health: Health,
     mut role: watch::Receiver<Role>,
@@ -27,7 +28,8 @@ pub(super) async fn watch(
     }
 }
 
-/// Why members cannot be served, if they cannot. Having no group to serve is no reason.
+/// Returns the reason this key server cannot serve members, or `None` if it is ready. A key server
+/// without any groups can be ready.
 fn blocker(role: &Role, waiting: Option<String>) -> Option<String> {
     match role {
         Role::Primary { .. } | Role::Replica { primary: Some(_) } => None,

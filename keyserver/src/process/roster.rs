@@ -1,4 +1,5 @@
-//! Follows the configuration file while the key server runs: who the key servers are, and when their certificates are renewed.
+//! Reloads the key server list and the certificate renewal setting when the configuration file
+//! changes.
 
 use std::path::PathBuf;
 
@@ -9,8 +10,9 @@ use crate::config::{Config, Environment};
 use crate::raft::Roster;
 use crate::shared::publish;
 
-/// Reads the file again whenever it changes, and passes on who the key servers are and when certificates are renewed.
-/// Everything else in it takes effect at the next start; a file that cannot be used changes nothing.
+/// Reloads the configuration file whenever it changes, and publishes the key server list and the
+/// certificate renewal setting. Other settings take effect on restart. An invalid file is logged
+/// and ignored.
 pub(super) async fn follow(
     path: PathBuf,
     environment: Environment,

@@ -1,7 +1,8 @@
-//! Holds back the elections of a key server that has just started, until it has compared its log with the others (ADR 16).
+//! Delays elections on a key server that has just started, until it has compared its log with its
+//! peers' logs (ADR 16).
 //!
-//! Two key servers that were restored from snapshots are a majority. Without this step they could elect each other and
-//! discard the entries that only the third one still holds.
+//! Two of three key servers restored from snapshots form a majority. Without this delay they could
+//! elect a leader and discard entries that only the third key server still holds.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use super::transport::{Answer, Request};
 use crate::messages;
 use crate::raft_types::{LogId, Vote};
 
-/// Time to wait for a silent voter, in longest election timeouts.
+/// Time to wait for an unresponsive voter, as a multiple of the maximum election timeout.
 const SILENT_VOTER_TIMEOUT: u32 = 3;
 
 /// Summary of the other key servers' responses to a pre-vote.
@@ -30,7 +31,8 @@ struct Survey {
     may_diverge: bool,
 }
 
-/// Enables elections when they are safe, or when waiting longer would not help. Returns once this node has a leader.
+/// Enables elections when they are safe, or when waiting longer would not help. Returns once this
+/// node has a leader.
 pub(super) async fn control_elections<A: Application>(links: Links<A>) {
     let Links { raft, timing, .. } = &links;
     let started = runtime::clock::now();
@@ -40,7 +42,8 @@ pub(super) async fn control_elections<A: Application>(links: Links<A>) {
         let survey = survey(&links, last).await;
         let waited = runtime::clock::now().duration_since(started);
         let timeout = match survey {
-            // That voter wins the election, unless it cannot reach a majority.
+            // Wait for the voter with the newer log, which wins the election unless it cannot reach
+            // a majority.
             Survey {
                 voter_ahead: true, ..
             } => timing.voter_replacement,
@@ -63,7 +66,8 @@ pub(super) async fn control_elections<A: Application>(links: Links<A>) {
 async fn survey<A: Application>(links: &Links<A>, last: Option<LogId>) -> Survey {
     let own = links.store.node_id();
     let membership = links.membership();
-    // With the highest term, the response depends only on the peer's log and on whether it has a leader.
+    // With the highest term, the response depends only on the peer's log and on whether it has a
+    // leader.
     let request = || Request::PreVote(VoteRequest::new(Vote::new(u64::MAX, own), last));
     let (mut survey, mut votes) = (Survey::default(), 1);
     for (id, response) in links.call_others(&membership, request).await {
@@ -88,8 +92,9 @@ async fn survey<A: Application>(links: &Links<A>, last: Option<LogId>) -> Survey
     survey
 }
 
-/// Raises the term to the UNIX time in seconds, above any term that this node may have forgotten. A key server that holds
-/// other entries can then tell them from the new ones, which it could not if they had the same term and index.
+/// Raises the term to the Unix time in seconds, which exceeds any term that this node may have lost
+/// in a restore. New entries then cannot share a term and index with conflicting entries on another
+/// key server, so the conflict is detectable.
 async fn raise_term<A: Application>(links: &Links<A>, last: Option<LogId>) -> bool {
     let current = links.raft.metrics().borrow_watched().current_term;
     let term = runtime::clock::since_epoch().as_secs();

@@ -1,4 +1,4 @@
-//! The running consensus of one key server: everything of this folder put together.
+//! Starts and stops a key server's Raft node and its background tasks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,50 +27,52 @@ use crate::raft::state_machine::Raft;
 use crate::raft_types::SigningKeys;
 use crate::storage::Store;
 
-/// Entries between two snapshots.
+/// Number of new log entries that triggers a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 1000;
-/// Octets of entries between two snapshots, when that is sooner.
+/// Log growth in bytes that triggers a snapshot before `SNAPSHOT_ENTRIES` is reached.
 const SNAPSHOT_OCTETS: usize = 16 << 20;
-/// How often the octets are looked at.
+/// Interval between checks of the log size against `SNAPSHOT_BYTES`.
 const SNAPSHOT_CHECK: Duration = Duration::from_secs(5);
-/// Entries kept behind a snapshot, for key servers that lag a little.
+/// Number of log entries retained after a snapshot, so that slightly lagging followers can catch up
+/// from the log.
 const KEPT_ENTRIES: u64 = 500;
 
-/// What a consensus is started with.
+/// Parameters for starting a Raft node.
 pub struct Settings {
-    /// What its configuration says about it and the others, as it changes.
+    /// This node's information and the configured key servers, updated on configuration reload.
     pub roster: watch::Receiver<Roster>,
-    /// Where it listens for them.
+    /// Listen address for Raft connections.
     pub listen: SocketAddr,
-    /// The keys that sign rekeys in the state it holds, as they change.
+    /// The current rekey signing keys in this node's replicated state.
     pub signing_keys: watch::Receiver<SigningKeys>,
-    /// How it proves itself to those who connect, as it changes.
+    /// Current TLS configuration for incoming connections.
     pub server_tls: watch::Receiver<Arc<ServerConfig>>,
-    /// How it proves itself where it connects, as it changes.
+    /// Current TLS configuration for outgoing connections.
     pub client_tls: watch::Receiver<Arc<ClientConfig>>,
     pub timing: Timing,
-    /// Counts connections and messages that are not of a key server of this group.
+    /// Counter of connections and messages rejected because the sender is not a key server of this
+    /// cluster.
     pub refused: Counter,
-    /// Counts connections that were replaced before their end.
+    /// Counter of connections that were replaced before they expired.
     pub renewed: Counter,
 }
 
-/// Why the consensus did not start.
+/// An error starting the Raft node.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
-    /// The address is taken or not ours.
+    /// The listen address is in use or is not local.
     #[error(
         "cooperative.listen {address}: {cause}; another process uses it, or it is no address of this host"
     )]
     Listen {
         address: SocketAddr,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
-    /// The times contradict each other.
+    /// The heartbeat interval and election timeouts are inconsistent.
     #[error("timing: {0}")]
     Timing(String),
-    /// The stored state cannot be taken over.
+    /// The stored state could not be restored.
     #[error("the stored state cannot be restored: {0}")]
     Start(String),
 }
@@ -81,7 +83,8 @@ pub struct Consensus<A: Application> {
 }
 
 impl<A: Application> Consensus<A> {
-    /// Starts the node of `store`: listens, restores the state, and forms or joins the group.
+    /// Starts the Raft node backed by `store`: binds the listener, restores the state, and
+    /// bootstraps or joins the cluster.
     pub async fn start(
         settings: Settings,
         store: Store,
@@ -138,17 +141,18 @@ impl<A: Application> Consensus<A> {
         Ok(Self { links, tasks })
     }
 
-    /// Hands leadership on and stops.
+    /// Transfers leadership, if held, and stops the Raft node.
     pub async fn shutdown(mut self) {
         self.links.hand_over().await;
-        // The task has ended already when this fails.
+        // An error here only means that the Raft task has already exited.
         let _ = self.links.raft.shutdown().await;
         self.links.peers.close();
         self.tasks.shutdown().await;
     }
 }
 
-/// Asks for a snapshot when the log has grown by many octets, however few entries they are.
+/// Triggers a snapshot when the log has grown by more than `SNAPSHOT_BYTES`, regardless of the
+/// number of entries.
 async fn bound_log<A: Application>(Links { raft, store, .. }: Links<A>) {
     loop {
         tokio::time::sleep(SNAPSHOT_CHECK).await;
@@ -174,13 +178,15 @@ fn configuration(timing: &Timing) -> Result<Config, ConsensusError> {
         max_in_snapshot_log_to_keep: KEPT_ENTRIES,
         replication_lag_threshold: SNAPSHOT_ENTRIES + KEPT_ENTRIES,
         backoff: "50ms 100ms 200ms ..500ms".to_owned(),
-        // A node that cannot win must not disturb one that leads.
+        // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),
-        // A restarted leader is elected again: its applied state may be behind.
+        // A restarted leader must win a new election, because its applied state may be stale.
         enable_leader_restore: Some(false),
-        // An old leader without a majority falls silent, so that a connected majority can elect.
+        // A leader that lost its quorum pauses its heartbeats, so that a connected majority can
+        // elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // A restored key server gets the missing entries again. Until then it is no witness.
+        // Resend missing entries to a key server restored from a snapshot. That key server does not
+        // count as a witness until it has caught up.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

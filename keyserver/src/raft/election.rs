@@ -7,16 +7,18 @@ use tokio::sync::watch;
 
 use crate::raft_types::{NodeId, Types};
 
-/// The responses to this node's last election; clones share them.
+/// The vote responses from this node's last election. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Witnesses(pub(super) watch::Sender<Election>);
 
 #[derive(Default)]
 pub(super) struct Election {
     pub(super) term: u64,
-    /// Whether each voter is a witness, once its request has a response or has failed.
+    /// Whether each voter is a witness (known to have current state). A voter is added when its
+    /// vote request completes or fails.
     pub(super) voters: BTreeMap<NodeId, bool>,
-    /// The leader that transferred its leadership to this node, with its term. It had sent its whole log.
+    /// ID and term of the leader that transferred leadership to this node. That leader had
+    /// replicated its whole log first.
     pub(super) transfer: Option<(NodeId, u64)>,
 }
 

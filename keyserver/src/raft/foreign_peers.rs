@@ -1,5 +1,8 @@
-//! Key servers that were refused: nobody configured them, or their data directory holds the state of another formation, a
-//! volume of another group or of a restored backup. With the state comes another key that signs rekeys.
+//! Tracks key servers that were rejected because they are not configured or hold the state of
+//! another Raft cluster.
+//!
+//! Such state comes from another group's volume or from a restored backup, and contains a different
+//! rekey signing key.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,31 +12,33 @@ use runtime::lock;
 
 use crate::raft_types::{Incarnation, SigningKeys};
 
-/// How long one is remembered after its last word. It speaks about twice a second.
+/// How long a rejected peer is tracked after its last message. Peers retry about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(30);
-/// Most that are remembered.
+/// Maximum number of rejected peers that are tracked.
 const MOST: usize = 16;
 
-/// One that was refused, as it describes itself. Its certificate is of the group's authority.
+/// Self-reported details of a rejected key server. Its certificate was issued by the group's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignPeer {
     pub name: String,
     pub address: String,
-    /// The other formation that it belongs to; `None` for one that the configuration does not name.
+    /// ID of the other cluster that the peer belongs to, or `None` if the peer was rejected because
+    /// it is not configured.
     pub incarnation: Option<Incarnation>,
-    /// The keys that sign rekeys in its state.
+    /// The rekey signing keys in the peer's state.
     pub signing_keys: SigningKeys,
 }
 
-/// Who was refused lately.
+/// Recently rejected key servers.
 #[derive(Debug, Default)]
 pub struct ForeignPeers {
-    /// By name, with the time of the last refusal.
+    /// Rejected peers by name, with the time of the last rejection.
     refused: Mutex<BTreeMap<String, (Instant, ForeignPeer)>>,
 }
 
 impl ForeignPeers {
-    /// `foreign_peer` was refused at `now`. Whether that is news.
+    /// Records that `foreign_peer` was rejected at `now`. Returns whether the peer is new or its
+    /// incarnation changed.
     pub(super) fn note(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
         let mut refused = lock(&self.refused);
         refused.retain(|_, (at, _)| fresh(now, *at));
@@ -46,7 +51,7 @@ impl ForeignPeers {
         !known
     }
 
-    /// Those that were refused lately, by name.
+    /// Returns the recently rejected peers, sorted by name.
     pub fn recent(&self, now: Instant) -> Vec<ForeignPeer> {
         let refused = lock(&self.refused);
         let recent = refused.values().filter(|(at, _)| fresh(now, *at));

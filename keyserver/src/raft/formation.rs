@@ -1,8 +1,9 @@
-//! How a group of key servers begins, once.
+//! One-time bootstrap of the Raft cluster.
 //!
-//! The first of the configured key servers forms the group, when all the others answered, all are
-//! empty, and all agree that it is the first. Whoever has an empty data directory beside a formed
-//! group asks to be taken in and waits: an empty directory is no proof that there was nothing.
+//! The first configured key server bootstraps the cluster once all peers have responded, have no
+//! state and agree that it is first. If a cluster already exists, a key server with an empty data
+//! directory requests to join and waits. An empty directory alone does not show that no cluster
+//! exists.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +16,17 @@ use super::state_machine::Application;
 use super::transport::{CallError, Hello};
 use crate::raft_types::{Incarnation, KeyServerNode, NodeId};
 
-/// What to do with an empty log.
+/// The action that a key server with an empty Raft log takes.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// Form the group with the others that answered.
+    /// Bootstrap the cluster with these peers.
     Form(Vec<(NodeId, KeyServerNode)>),
-    /// Wait, for this reason.
+    /// Wait, with a human-readable reason.
     Wait(String),
 }
 
 impl<A: Application> MembershipManager<A> {
-    /// Forms the group when this key server is the one to do it and it is safe.
+    /// Bootstraps the cluster if this key server is the bootstrap node and no cluster exists yet.
     pub(super) async fn form(&mut self) {
         self.introduce(true);
         let peers = &self.links.peers;
@@ -61,7 +62,8 @@ impl<A: Application> MembershipManager<A> {
             tracing::warn!(%error, "cannot store the incarnation");
             return;
         }
-        // The order of the configuration decides who votes first; the leader adds the others.
+        // Choose the initial voters in configuration order. The leader adds the remaining key
+        // servers later.
         let order = |node: &KeyServerNode| {
             let mut configured = self.roster.initial_members.iter();
             configured.position(|member| member.name == node.name)
@@ -79,7 +81,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// What the key server `own` does with an empty log, after it asked all `others`.
+/// Decides whether the key server `own_name`, whose log is empty, bootstraps the cluster, given the
+/// hello responses of all peers.
 fn decide<'a>(
     own: &str,
     founder: &str,

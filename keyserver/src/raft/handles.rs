@@ -19,21 +19,23 @@ use crate::raft_types::{KeyServerNode, NodeId};
 use crate::storage::Store;
 use tokio::sync::oneshot;
 
-/// Longest a removal may take before its asker is told that the end is not known.
+/// Maximum time to wait for a removal before reporting it as unfinished.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Times of the consensus.
+/// Raft intervals and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between heartbeats of the leader.
+    /// Interval between leader heartbeats.
     pub heartbeat: Duration,
-    /// Shortest time without a leader before an election.
+    /// Minimum election timeout.
     pub election_minimum: Duration,
-    /// Longest; also how long a leader stays one without a majority.
+    /// Maximum election timeout. This is also the leader lease: how long a leader stays leader
+    /// without responses from a majority.
     pub election_maximum: Duration,
-    /// After how long a silent voter's place is given to a learner.
+    /// Time after which an unresponsive voter is replaced by a learner.
     pub voter_replacement: Duration,
-    /// Longest life of a connection between key servers. Another one takes its place before.
+    /// Maximum lifetime of a connection between key servers. Connections are replaced before they
+    /// expire.
     pub connection_lifetime: Duration,
 }
 
@@ -49,21 +51,22 @@ impl Default for Timing {
     }
 }
 
-/// The ways to a running consensus; clones share them. What is in a `watch` channel follows every change.
+/// A cloneable handle to a running Raft node. The `watch` channels always hold the current values.
 #[derive(Clone)]
 pub struct Links<A: Application> {
     pub raft: Raft<A>,
     pub store: Store,
     pub peers: Peers,
     pub role: watch::Receiver<Role>,
-    /// When the primary was last heard here.
+    /// Sender and time of the last message received from a leader.
     pub heard: watch::Receiver<Option<Heard>>,
     pub roster: watch::Receiver<Roster>,
-    /// Key servers that were refused: of another formation, or not configured.
+    /// Key servers that were rejected because they belong to another cluster or are not configured.
     pub foreign_peers: Arc<ForeignPeers>,
-    /// What this key server waits for while there is no primary it works with.
+    /// Human-readable reason why this key server has no primary, if known.
     pub waiting: watch::Sender<Option<String>>,
-    /// Becomes true when a leader contradicts an entry that was committed here. This node must then discard its log.
+    /// Becomes true when a leader contradicts an entry that was committed here. This node must then
+    /// discard its log.
     pub diverged: watch::Sender<bool>,
     pub(super) application: A,
     pub(super) witnesses: Witnesses,
@@ -73,7 +76,7 @@ pub struct Links<A: Application> {
 }
 
 impl<A: Application> Links<A> {
-    /// The leader, as far as it is known here; it may be this node.
+    /// Returns the leader known to this node, which may be this node itself.
     pub(super) fn leader(&self) -> Option<(NodeId, KeyServerNode)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -83,8 +86,8 @@ impl<A: Application> Links<A> {
 }
 
 impl<A: Application> Links<A> {
-    /// Takes the vote of the key server `name` away, removes it, and remembers that its data
-    /// directory is not taken in again. Only the leader does.
+    /// Demotes and removes the key server `name`, and records its node ID so that it cannot rejoin
+    /// with the same data directory. Fails unless this node is the leader.
     pub async fn remove_peer(&self, name: &str) -> Result<(), RemovalError> {
         let (reply, answer) = oneshot::channel();
         let removal = Removal {

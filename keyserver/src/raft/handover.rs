@@ -1,4 +1,4 @@
-//! Handing leadership to another key server.
+//! Raft leadership transfer.
 
 use keyserver_core::cooperation;
 use openraft::ChangeMembers;
@@ -10,17 +10,18 @@ use super::succession::survey;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};
 
 impl<A: Application> Links<A> {
-    /// Hands leadership to the most up to date voter with the highest priority, or to a learner
-    /// when this node alone votes, and waits until it leads.
+    /// Transfers leadership to the up-to-date voter with the highest priority, or to a learner if
+    /// this node is the only voter, and waits for the transfer to complete.
     ///
-    /// Returns the new leader; `None` when this node did not lead, nobody could take over, or
-    /// nobody did within three of the longest election timeouts.
+    /// Returns the new leader. Returns `None` if this node is not the leader, there is no
+    /// candidate, or the transfer takes more than three times the maximum election timeout.
     pub async fn hand_over(&self) -> Option<KeyServerNode> {
         let timeout = self.timing.election_maximum * 3;
         let (id, needs_vote) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            // With two key servers only one votes: the other has to get that vote first.
+            // A cluster of two key servers has a single voter, so the learner must be promoted
+            // before it can lead.
             let needs_vote = metrics.membership_config.voter_ids().eq([metrics.id]);
             let mut servers = survey(&metrics, timeout);
             for server in &mut servers {

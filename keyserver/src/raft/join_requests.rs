@@ -1,7 +1,7 @@
-//! Key servers with an empty data directory that ask to be taken in.
+//! Tracks join requests from key servers with an empty data directory.
 //!
-//! A grown StatefulSet starts a replica before every other one has read the new configuration;
-//! the new one is known from its own words.
+//! When a StatefulSet scales up, a new replica starts before all existing replicas have reloaded
+//! the configuration. They learn about the new replica from its join request.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,14 +11,15 @@ use runtime::lock;
 
 use crate::raft_types::{Incarnation, KeyServerNode};
 
-/// How long a caller is remembered after its last word. It speaks about twice a second.
+/// How long a join request is kept. A joining key server repeats its request about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// How long a formed group is remembered that spoke to this key server. Its own primary does so all the time.
+/// How long a cluster is assumed to exist after it last contacted this key server. A running
+/// primary makes contact continuously.
 const FORMED_REMEMBERED: Duration = Duration::from_secs(300);
-/// Most requests remembered; a group has at most eight key servers.
+/// Maximum number of join requests kept. A cluster has at most eight key servers.
 const MOST: usize = 16;
 
-/// Who asked to be taken in lately. Requests are authenticated by the transport before.
+/// Recent requests to join the cluster. The transport has already authenticated the senders.
 #[derive(Debug, Default)]
 pub(crate) struct JoinRequests {
     inner: Mutex<Inner>,
@@ -26,14 +27,15 @@ pub(crate) struct JoinRequests {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By consensus address: since when, and the name.
+    /// Time of the last request and name of the sender, by Raft address.
     calls: BTreeMap<String, (Instant, String)>,
-    /// A formation that spoke to this key server while its own data directory is empty, and when it last did.
+    /// Last contact time and ID of an existing cluster that contacted this key server while its
+    /// data directory was empty.
     formed: Option<(Instant, Incarnation)>,
 }
 
 impl JoinRequests {
-    /// `node` asked at `now`.
+    /// Records a join request received from `node` at `now`.
     pub(crate) fn note(&self, now: Instant, node: KeyServerNode) {
         let mut inner = lock(&self.inner);
         inner.calls.retain(|_, (at, _)| fresh(now, *at));
@@ -42,7 +44,7 @@ impl JoinRequests {
         }
     }
 
-    /// Addresses and names of those that asked lately.
+    /// Returns the addresses and names of the key servers that recently requested to join.
     pub(crate) fn recent(&self, now: Instant) -> Vec<(String, String)> {
         let inner = lock(&self.inner);
         let recent = inner.calls.iter().filter(|(_, (at, _))| fresh(now, *at));
@@ -51,12 +53,13 @@ impl JoinRequests {
             .collect()
     }
 
-    /// A key server of a formed group asked who this one is.
+    /// Records a hello request from a member of an existing cluster.
     pub(crate) fn heard_formed(&self, now: Instant, incarnation: Incarnation) {
         lock(&self.inner).formed = Some((now, incarnation));
     }
 
-    /// The formed group that spoke to this key server, if one did lately. One whose last volume was deleted does so no more.
+    /// Returns the ID of the cluster that recently contacted this key server, if any. The record
+    /// expires so that a cluster whose volumes were all deleted does not block a new bootstrap.
     pub(crate) fn formed(&self, now: Instant) -> Option<Incarnation> {
         let (at, incarnation) = lock(&self.inner).formed?;
         (now.saturating_duration_since(at) < FORMED_REMEMBERED).then_some(incarnation)

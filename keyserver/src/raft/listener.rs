@@ -1,4 +1,4 @@
-//! Accepts connections of the other key servers, and ends them in time.
+//! Accepts Raft connections from peers and enforces their maximum lifetime.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,29 +21,32 @@ use super::transport::persistent_connection::{PATIENCE, changed};
 use crate::raft::state_machine::Application;
 use crate::{certificates, messages};
 
-/// Connections of key servers at the same time. One more takes the place of one of an address that has more than its own.
+/// Maximum number of authenticated connections. At the limit, a new connection evicts a connection
+/// from an IP address that has more connections than the new connection's address.
 const MOST_CONNECTIONS: usize = 128;
-/// Connections whose peers have not proven themselves yet. Anybody can make one, so none of them takes the place of a key
-/// server: one more takes that of another one like it.
+/// Maximum number of concurrent TLS handshakes. Any host can start a handshake, so at the limit a
+/// new handshake evicts another handshake and never an authenticated connection.
 const MOST_UNPROVEN: usize = 64;
-/// Octets of frames that arrive at the same time, over all connections: two of the longest. When there are more, the address
-/// that holds the most gives up its largest one.
+/// Maximum total size of partially received frames across all connections. Above the limit, the IP
+/// address that uses the most memory loses its largest frame.
 const MOST_OCTETS: usize = 2 * frame::LONGEST;
 const MOST_REQUESTS_PER_CONNECTION: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Said of a peer with a certificate such as administrators have.
+/// Error logged when a peer presents a client-only certificate, such as an administrator's.
 const FOR_CLIENTS: &str =
     "its certificate is for clients alone; that of a key server is for servers too (serverAuth)";
 
-/// A connection whose peer proved that it is a key server of this group.
+/// A connection whose peer has authenticated as a key server of this group.
 struct Proven {
     stream: TlsStream<TcpStream>,
     peer: SocketAddr,
-    /// Credentials of this key server, of which it has seen those that the connection was made under.
+    /// Receiver of the TLS configuration. The version used for the handshake is marked as seen, so
+    /// later changes can be detected.
     tls: watch::Receiver<Arc<ServerConfig>>,
 }
 
-/// The place of a connection. What it holds is free when this is dropped.
+/// A connection's entry in the connection limiter. Dropping it releases the connection's reserved
+/// buffer memory.
 struct Guest {
     places: Arc<Places>,
     visit: Arc<Visit>,
@@ -55,8 +58,8 @@ impl Drop for Guest {
     }
 }
 
-/// Accepts connections of authenticated peers until the task is dropped. None is used for longer than `lifetime`, nor
-/// than the certificate its peer proved itself with.
+/// Accepts and serves authenticated peer connections until the task is dropped. Each connection is
+/// closed after `lifetime` or when the peer's certificate expires, whichever comes first.
 pub(super) async fn serve<A: Application>(
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
@@ -85,14 +88,14 @@ pub(super) async fn serve<A: Application>(
                 continue;
             }
         };
-        // There always is room: each of them can make some.
+        // This always frees a slot, because any pending handshake can be evicted.
         unproven.make_room(peer.ip());
         let task = handshakes.spawn(handshake(stream, peer, tls.clone(), service.clone()));
         unproven.enter(peer.ip(), Arc::default(), task);
     }
 }
 
-/// Serves a key server, if there is a place for its connection.
+/// Spawns a task to serve an authenticated connection, if the connection limit allows it.
 fn admit<A: Application>(
     proven: Proven,
     service: &Arc<Service<A>>,
@@ -106,7 +109,7 @@ fn admit<A: Application>(
         return;
     }
     let visit = Arc::<Visit>::default();
-    // Between two requests it keeps its place.
+    // Mark the connection as active so that it is not evicted while idle between requests.
     visit.arrived();
     let guest = Guest {
         places: places.clone(),
@@ -116,7 +119,7 @@ fn admit<A: Application>(
     places.enter(peer.ip(), visit, task);
 }
 
-/// Counts a peer that did not prove itself, and tells of one a second.
+/// Counts a failed peer authentication, and logs at most one failure per second.
 fn refuse<A: Application>(service: &Service<A>, peer: SocketAddr, error: &str) {
     service.refused.inc();
     match service.refusals.admit(runtime::clock::now()) {
@@ -131,11 +134,13 @@ async fn handshake<A: Application>(
     mut tls: watch::Receiver<Arc<ServerConfig>>,
     service: Arc<Service<A>>,
 ) -> Option<Proven> {
-    // What holds now decides: credentials may have been replaced since the last connection.
+    // Use the latest TLS configuration, because the credentials may have been reloaded since the
+    // last connection.
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
     prepare(&stream);
     let refused = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        // Whoever gets in here can write the group's keys, and an administrator must not know them.
+        // Raft access allows writing the group's keys, which administrators must not know, so
+        // reject their client-only certificates.
         Ok(Ok(stream)) if certificates::is_of_a_server(stream.get_ref().1.peer_certificates()) => {
             return Some(Proven { stream, peer, tls });
         }
@@ -182,7 +187,8 @@ async fn connection<A: Application>(
                 match frame::encode(&frame) {
                     Ok(octets) => {
                         service.count(sender, length, octets.len());
-                        // The connection may be gone; then nobody waits any more.
+                        // The send fails only if the connection has closed, in which case the
+                        // response is not needed.
                         drop(answers.send(octets).await);
                     }
                     Err(error) => tracing::warn!(%error, "cannot send an answer"),
@@ -201,7 +207,8 @@ async fn connection<A: Application>(
     let over = end(lifetime, PATIENCE, certificate_ends, tls, async {
         let frame = Frame::new(service.links.store.identity(), ANYONE, 0, Body::Renew);
         if let Ok(octets) = frame::encode(&frame) {
-            // The connection may be gone; then there is another one already.
+            // The send fails only if the connection has closed, in which case the peer reconnects
+            // anyway.
             drop(answers.send(octets).await);
         }
     });
@@ -212,10 +219,12 @@ async fn connection<A: Application>(
     }
 }
 
-/// Completes when a connection that begins now must not be used any more: it is `lifetime` old, the certificate of its
-/// peer has ended, or the credentials it was made under were replaced `patience` ago. Before that, `ask` asks the peer for another
-/// one: in good time when its age ends it, at once when the credentials it was made under were replaced. Nothing is
-/// asked because the peer's certificate ends: only another certificate helps, and with it the peer connects by itself.
+/// Waits until a new connection must be closed: after `lifetime`, when the peer's certificate
+/// expires, or `grace_period` after the local credentials change.
+///
+/// Runs `request_renewal` well before `lifetime` ends, or immediately when the credentials change.
+/// Expiry of the peer's certificate does not trigger a request, because the peer reconnects by
+/// itself once it has a new certificate.
 async fn end<T>(
     lifetime: Duration,
     patience: Duration,
@@ -225,15 +234,16 @@ async fn end<T>(
 ) {
     tokio::pin!(ask);
     let begun = runtime::clock::now();
-    // From half to three quarters of its life: early, so that a slow network or a busy machine ends nothing that is under
-    // way, and not all at a time.
+    // Renew between 50% and 75% of the lifetime. Renewing early lets pending requests finish on a
+    // slow network or busy host, and the jitter spreads renewals out.
     let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
     let renewal = begun + lifetime / 2 + lifetime / 4 * jitter / 256;
     let mut end = certificate_ends.min(begun + lifetime);
     let (mut due, mut asked) = (false, false);
     loop {
         tokio::select! {
-            // On a busy machine all of it may be due at a time. The peer is asked first nevertheless.
+            // On a busy host several branches can be ready at once. Poll in order so that renewal
+            // is requested before the connection closes.
             biased;
             () = changed(credentials) => {
                 end = end.min(runtime::clock::now() + patience);
@@ -253,7 +263,8 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3600);
     const SHORT: Duration = Duration::from_millis(200);
 
-    /// After what time a connection ends, and after what time another one was asked for.
+    /// Returns the elapsed times at which a connection expired and at which its renewal was
+    /// requested.
     async fn course(
         lifetime: Duration,
         certificate: Duration,

@@ -1,7 +1,8 @@
-//! Keeps the membership of the key servers as it should be.
+//! Reconciles the Raft membership with the configured key servers.
 //!
-//! A key server with an empty log forms the group or waits ([`super::formation`]). Later the leader
-//! alone changes the membership, one step of [`super::plan`] at a time.
+//! A key server with an empty log bootstraps the cluster or waits to be added
+//! ([`super::bootstrap`]). After that only the leader changes the membership, one step of
+//! [`super::plan`] at a time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,12 +25,12 @@ use crate::raft_types::{KeyServerNode, Membership, NodeId, Retired, SigningKeys,
 
 const ROUND: Duration = Duration::from_millis(500);
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_millis(1000);
-/// How many entries behind counts as caught up.
+/// Maximum replication lag, in log entries, at which a node counts as caught up.
 const LAG: u64 = 100;
 
 pub(super) struct MembershipManager<A: Application> {
     pub(super) links: Links<A>,
-    /// What the configuration says in this round.
+    /// The configured key servers, as of the start of the current reconcile pass.
     pub(super) roster: Roster,
     signing_keys: watch::Receiver<SigningKeys>,
     removals: mpsc::Receiver<Removal>,
@@ -54,7 +55,7 @@ impl<A: Application> MembershipManager<A> {
         }
     }
 
-    /// Works until the consensus stops.
+    /// Reconciles the membership periodically until Raft stops.
     pub(super) async fn run(mut self) {
         loop {
             self.roster = self.links.roster.borrow().clone();
@@ -69,13 +70,14 @@ impl<A: Application> MembershipManager<A> {
             let pause = if more { Duration::ZERO } else { ROUND };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                // The consensus holds the other end.
+                // The channel never closes, because `RaftHandle` holds the sender.
                 Some(removal) = self.removals.recv() => self.pending.push_back(removal),
             }
         }
     }
 
-    /// One round of a formed group; whether the next one is due at once.
+    /// Runs one reconcile pass in an initialized cluster. Returns whether the next pass should
+    /// start immediately.
     async fn work(&mut self) -> bool {
         self.introduce(false);
         let role = self.links.role.borrow().clone();
@@ -96,7 +98,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Lets others know who asks them; `newcomer` wants to be taken in.
+    /// Sets the node information sent in hello requests. `wants_to_join` marks them as join
+    /// requests.
     pub(super) fn introduce(&self, newcomer: bool) {
         self.links.peers.introduce(Introduction {
             node: self.roster.own.clone(),
@@ -118,8 +121,8 @@ impl<A: Application> MembershipManager<A> {
         });
     }
 
-    /// Consensus addresses of all others that are known, with those that ask to be taken in when
-    /// `join_requests` says so.
+    /// Returns the Raft addresses of all known peers. Includes key servers that requested to join
+    /// if `include_joining` is set.
     fn addresses(&self, join_requests: bool) -> BTreeSet<String> {
         let membership = self.membership();
         let mut addresses = self.roster.addresses();
@@ -129,7 +132,7 @@ impl<A: Application> MembershipManager<A> {
             let removed: BTreeSet<&str> = retired(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
-            // Who was removed is taken in again only when the configuration names it.
+            // A removed key server may rejoin only if the configuration lists it.
             let recent = self.links.join_requests.recent(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
                 (self.roster.names(&name) || !removed.contains(name.as_str())).then_some(address)
@@ -139,14 +142,14 @@ impl<A: Application> MembershipManager<A> {
         addresses
     }
 
-    /// Asks who answers at `addresses`, and closes the connections to all others.
+    /// Sends a hello request to each of `addresses`, and closes the connections to all other peers.
     async fn ask(&self, addresses: &BTreeSet<String>) -> Vec<Result<Hello, CallError>> {
         let peers = &self.links.peers;
         peers.retain(addresses);
         join_all(addresses.iter().map(|it| peers.hello(it, HELLO_TIMEOUT))).await
     }
 
-    /// Finds out why there is no primary.
+    /// Probes the peers to determine why there is no primary, and publishes the reason.
     async fn explain(&self) {
         let addresses = self.addresses(false);
         let answers = self.ask(&addresses).await;
@@ -161,11 +164,13 @@ impl<A: Application> MembershipManager<A> {
                 Ok(_) => {}
             }
         }
-        // While all answer an election is under way, or this key server catches up.
+        // If all peers respond, there is nothing to report: an election is in progress or this key
+        // server is catching up.
         self.say((!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))));
     }
 
-    /// One round as leader; whether the next one is due at once.
+    /// Runs one reconcile pass on the leader. Returns whether the next pass should start
+    /// immediately.
     async fn lead(&mut self) -> bool {
         let membership = self.membership();
         let addresses = self.addresses(true);
@@ -194,7 +199,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Whoever takes part already stays until an administrator removes it; others must be configured.
+    /// Returns whether the peer may be a cluster member. Existing members stay until an
+    /// administrator removes them. New members must be allowed by the configuration.
     fn may_take_part(&self, membership: &Membership, hello: &Hello) -> bool {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
@@ -203,7 +209,7 @@ impl<A: Application> MembershipManager<A> {
         membership.nodes().any(known) || self.roster.admits(&node.name, &node.raft_address)
     }
 
-    /// One step of the removal that is asked for first; whether more is to be done.
+    /// Performs one step of the oldest pending removal. Returns whether more work remains.
     async fn remove(&mut self, view: &View) -> bool {
         let Some(mut removal) = self.pending.pop_front() else {
             return false;
@@ -272,11 +278,11 @@ impl<A: Application> MembershipManager<A> {
         }
     }
 
-    /// Takes one step; whether it was committed.
+    /// Applies one membership change and returns whether it was committed.
     async fn take(&self, step: Step, view: &View) -> bool {
         tell!(&messages::COOPERATION_CHANGED, ?step);
         let raft = &self.links.raft;
-        // Those that lose their vote stay as learners.
+        // Retain demoted voters as learners.
         let change = |members| raft.change_membership(members, true);
         let result = match step {
             Step::FinishJoint => {
@@ -296,7 +302,8 @@ impl<A: Application> MembershipManager<A> {
             Step::Describe(id, node) => change(ChangeMembers::SetNodes([(id, node)].into())).await,
             Step::Retire(retired) => change(ChangeMembers::SetNodes(records(view, retired))).await,
         };
-        // Leadership may be lost in between; whoever leads next observes again.
+        // The change can fail if leadership is lost. The next leader then plans again from the
+        // current state.
         if let Err(error) = &result {
             tracing::info!(%error, "a change of key servers failed; retrying");
         }
@@ -304,7 +311,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// The records of the nodes with the memory of removals in the leader's alone.
+/// Returns the node records to update so that only the leader's record holds the list of removed
+/// nodes.
 fn records(view: &View, retired: Vec<Retired>) -> BTreeMap<NodeId, KeyServerNode> {
     let mut changed = view.nodes.clone();
     changed.retain(|id, node| *id == view.own || !node.retired.is_empty());

@@ -1,4 +1,4 @@
-//! Consensus among the key servers: openraft, its network and its membership.
+//! Raft consensus between key servers: openraft integration, transport and membership management.
 
 mod cold_start;
 mod consensus;

@@ -1,8 +1,9 @@
-//! Which key servers vote: one, three or five of them; the others are learners.
+//! Plans Raft membership changes. One, three or five key servers are voters, and the rest are
+//! learners.
 //!
-//! The leader takes one step at a time from what it has just observed, and only steps that the
-//! present voters can commit. A data directory that was lost comes back under another node
-//! identity; it takes the place of the old one by name.
+//! The leader plans one step at a time from its latest observations, and only steps that the
+//! current voters can commit. A key server that lost its data directory returns with a new node ID
+//! and replaces the old node of the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,39 +11,39 @@ use std::time::Duration;
 use super::transport::Hello;
 use crate::raft_types::{KeyServerNode, NodeId, Retired};
 
-/// Most key servers of a group.
+/// Maximum number of key servers in a cluster.
 pub(super) const MOST: usize = 8;
-/// Most removed data directories that are remembered; the oldest are forgotten first.
+/// Maximum length of the list of removed nodes. The oldest entries are dropped first.
 const MOST_RETIRED: usize = 64;
 
-/// What the leader knows.
+/// The leader's view of the cluster, from which membership changes are planned.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     pub own: NodeId,
     pub voters: BTreeSet<NodeId>,
     pub nodes: BTreeMap<NodeId, KeyServerNode>,
-    /// Whether a change of voters was begun and not finished.
+    /// Whether the cluster is in joint consensus, that is, a voter change is incomplete.
     pub joint: bool,
-    /// Who answered just now, the leader included.
+    /// Hello responses from the latest probe, including an entry for the leader itself.
     pub answers: Vec<Hello>,
     /// Members whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<NodeId>,
-    /// Since when members have not answered.
+    /// How long each unreachable node has failed to respond.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// After how long a silent voter's place is given to a learner.
+    /// Time after which an unresponsive voter is replaced by a learner.
     pub voter_replacement: Duration,
 }
 
 impl View {
-    /// The member of that name.
+    /// Returns the ID of the node named `name`.
     pub fn id_of(&self, name: &str) -> Option<NodeId> {
         let mut named = self.nodes.iter().filter(|(_, node)| node.name == name);
         named.next().map(|(id, _)| *id)
     }
 
-    /// Every data directory that was removed on purpose, oldest first.
+    /// Returns all nodes that an administrator removed, oldest first.
     fn retired(&self) -> Vec<Retired> {
-        // What this node recorded itself is the longest list, and in order.
+        // Start with this node's own list, which is the most complete and is already ordered.
         let own = self.nodes.get(&self.own).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own);
         let mut all: Vec<Retired> = Vec::new();
@@ -68,7 +69,7 @@ impl View {
         self.nodes.values().map(|node| node.name.as_str()).collect()
     }
 
-    /// Who answered, when the present voters can commit a change.
+    /// Returns the nodes that responded, or `None` if they do not include a majority of the voters.
     fn answering(&self) -> Option<BTreeSet<NodeId>> {
         let answering: BTreeSet<NodeId> = self.answers.iter().map(|hello| hello.node_id).collect();
         let voting = self.voters.intersection(&answering).count();
@@ -76,40 +77,41 @@ impl View {
     }
 }
 
-/// One change of the membership.
+/// A single Raft membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Finish a change of voters whose leader did not.
+    /// Complete a joint consensus that a leader left unfinished.
     FinishJoint,
-    /// Take in a new node without a vote.
+    /// Add a new node as a learner.
     AddLearner(NodeId, KeyServerNode),
-    /// Give the vote of a lost data directory to its successor and forget the old one.
+    /// Replace a voter that lost its data directory with the new node of the same name.
     Succeed {
-        /// Node of the lost data directory.
+        /// ID of the node whose data directory was lost.
         lost: NodeId,
-        /// Node of the new one.
+        /// ID of the replacement node.
         successor: NodeId,
     },
-    /// Forget a member without a vote.
+    /// Remove a learner.
     Remove(NodeId),
-    /// Make these the voters; the others stay as learners.
+    /// Set the voters. Demoted voters remain as learners.
     Voters(BTreeSet<NodeId>),
-    /// Correct what the members know about a node.
+    /// Update a node's metadata, such as its addresses and priority.
     Describe(NodeId, KeyServerNode),
-    /// Remember which data directories were removed on purpose, in the leader's own record alone.
+    /// Store the list of removed nodes in the leader's node record, and clear it from all other
+    /// records.
     Retire(Vec<Retired>),
 }
 
-/// Why a removal cannot go on now.
+/// The reason a node removal cannot proceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The leader itself is to be removed: it hands leadership on first.
+    /// The node to remove is the leader, which must transfer leadership first.
     Leads,
-    /// The present voters cannot commit a change.
+    /// Too few voters are reachable to commit a change.
     NoMajority,
 }
 
-/// Number of voters for `members` key servers.
+/// Returns the number of voters for a cluster of `members` key servers.
 pub const fn desired_voters(members: usize) -> usize {
     match members {
         0..=2 => 1,
@@ -118,7 +120,7 @@ pub const fn desired_voters(members: usize) -> usize {
     }
 }
 
-/// The next step, if one is due and the present voters can commit it.
+/// Returns the next membership change, if any is needed and the current voters can commit it.
 pub fn next_step(view: &View) -> Option<Step> {
     let answering = view.answering()?;
     if view.joint {
@@ -131,7 +133,8 @@ pub fn next_step(view: &View) -> Option<Step> {
         .or_else(|| substitution(view, &answering))
 }
 
-/// The next step on the way to a group without the key server `name`; `None` when it is reached.
+/// Returns the next step in removing the key server `name`, or `None` once it is no longer a
+/// member.
 pub fn removal_step(view: &View, name: &str) -> Result<Option<Step>, Obstacle> {
     let answering = view.answering().ok_or(Obstacle::NoMajority)?;
     if view.joint {
@@ -157,8 +160,8 @@ pub fn removal_step(view: &View, name: &str) -> Result<Option<Step>, Obstacle> {
     Ok(Some(Step::Remove(id)))
 }
 
-/// The voters of the group without `name`: an odd number of them, the leader and those that answer
-/// first.
+/// Chooses an odd number of voters that excludes `name`. The leader is always included, and
+/// responding voters are preferred.
 fn voters_without(view: &View, answering: &BTreeSet<NodeId>, name: &str) -> BTreeSet<NodeId> {
     let stays = |id: &NodeId| view.nodes.get(id).is_some_and(|node| node.name != name);
     let mut able: Vec<NodeId> = view
@@ -184,8 +187,8 @@ fn voters_without(view: &View, answering: &BTreeSet<NodeId>, name: &str) -> BTre
     voters
 }
 
-/// Brings the memory of removed data directories to the leader's own record: a node that is
-/// removed must not take it along.
+/// Plans to move the list of removed nodes into the leader's record, so that the list is not lost
+/// when the node holding it is removed.
 fn consolidation(view: &View) -> Option<Step> {
     view.nodes
         .iter()
@@ -209,7 +212,8 @@ fn newcomer(view: &View, answering: &BTreeSet<NodeId>) -> Option<Step> {
             .filter(|id| *id != hello.node_id)
             .collect();
         if earlier.iter().any(|id| answering.contains(id)) {
-            // Two live data directories with one name: a mistake of configuration, not a loss.
+            // Two live nodes with the same name indicate a misconfiguration rather than a lost
+            // volume, so replace neither.
             continue;
         }
         if !view.nodes.contains_key(&hello.node_id) {
@@ -239,7 +243,8 @@ fn newcomer(view: &View, answering: &BTreeSet<NodeId>) -> Option<Step> {
 fn description(view: &View) -> Option<Step> {
     view.answers.iter().find_map(|hello| {
         let known = view.nodes.get(&hello.node_id)?;
-        // The consensus address is how the node was found; a node that moved answers elsewhere.
+        // The Raft address may be updated too, because a node that moved has just responded at its
+        // new address.
         (!known.describes_the_same(&hello.node) && known.name == hello.node.name).then(|| {
             let node = KeyServerNode {
                 retired: known.retired.clone(),
@@ -276,7 +281,7 @@ fn substitution(view: &View, answering: &BTreeSet<NodeId>) -> Option<Step> {
     Some(Step::Voters(voters))
 }
 
-/// Learners that could vote at once, highest priority first.
+/// Returns the learners that are reachable and caught up, highest priority first.
 fn ready_learners(view: &View, answering: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let mut ready: Vec<(&NodeId, &KeyServerNode)> = view
         .nodes

@@ -1,4 +1,4 @@
-//! Proposing a command from any key server.
+//! Proposes Raft commands from any key server, forwarding them to the leader if necessary.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use crate::raft_types::CommandOctets;
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a command has no outcome.
+/// An error proposing a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No primary was found; the command was not proposed.
     #[error("there is no primary: no majority of the key servers can be reached")]
     NoPrimary,
-    /// The command may have been committed, or may be later. Ask again with the same command only
-    /// if it carries its own identity.
+    /// The command may have been committed or may still be committed. Retry only if the command has
+    /// a unique ID that makes it idempotent.
     #[error("it is not known whether the command took effect: {0}")]
     Unknown(String),
 }
 
 impl<A: Application> Links<A> {
-    /// Gives `command` to the leader, wherever it is, and waits until it is committed and applied.
-    /// Errors: [`ProposeError`]: either nothing happened, or the end is unknown.
+    /// Sends `command` to the leader and waits until it is committed and applied. A
+    /// [`ProposeError`] means that the command was not proposed or that its outcome is unknown.
     pub async fn propose(
         &self,
         command: CommandOctets,
@@ -45,7 +45,8 @@ impl<A: Application> Links<A> {
         }
     }
 
-    /// One try; `None` when nothing was proposed and another try may succeed.
+    /// Makes one attempt to propose `command`. Returns `None` if nothing was proposed and a retry
+    /// may succeed.
     async fn attempt(
         &self,
         command: CommandOctets,
@@ -78,7 +79,8 @@ impl<A: Application> Links<A> {
         }
     }
 
-    /// Proposes a command that a secondary made, once this node has finished becoming the primary.
+    /// Proposes a command created by a secondary. Fails with `NotLeader` until this node has
+    /// finished becoming the primary.
     pub(super) async fn write_if_accepted(
         &self,
         command: CommandOctets,
@@ -90,7 +92,7 @@ impl<A: Application> Links<A> {
         self.write(command).await
     }
 
-    /// Proposes `command` at this node, and waits however long it takes.
+    /// Proposes `command` on this node and waits for the result without a timeout.
     pub(crate) async fn write(&self, command: CommandOctets) -> Result<Applied, ProposalRefusal> {
         match self.raft.client_write(command).await {
             Ok(written) => Ok(Applied {

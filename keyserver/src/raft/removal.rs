@@ -1,11 +1,11 @@
-//! Removing a key server from the group on purpose.
+//! Removal of a key server from the Raft cluster at an administrator's request.
 
 use tokio::sync::oneshot;
 
-/// Why a key server was not removed.
+/// An error removing a key server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemovalError {
-    /// Only the leader removes.
+    /// Only the leader can remove key servers.
     #[error("this key server is not the primary")]
     NotPrimary,
     #[error("there is no key server {0:?} in the group; the status shows the names of all")]
@@ -13,16 +13,16 @@ pub enum RemovalError {
     /// The leader cannot remove itself.
     #[error("key server {0:?} leads; it hands leadership on before it is removed")]
     Leads(String),
-    /// The remaining voters cannot commit it now.
+    /// The remaining voters cannot currently commit the removal.
     #[error("it is not done yet: {0}; ask again to go on with it")]
     Unfinished(String),
 }
 
-/// One removal that is asked for.
+/// A pending request to remove a key server.
 #[derive(Debug)]
 pub(super) struct Removal {
     pub(super) name: String,
-    /// Whether a key server of that name was found when the removal began.
+    /// Whether the key server was found and its removal has started.
     pub(super) begun: bool,
     pub(super) reply: oneshot::Sender<Result<(), RemovalError>>,
 }

@@ -1,30 +1,31 @@
-//! Who is primary, as far as this key server can prove it.
+//! Derives this key server's role from the Raft state.
 //!
-//! "I lead" in openraft's metrics is no proof. A node counts as primary only after a majority
-//! confirmed its leadership and everything committed before was applied here, and only as long as
-//! a majority keeps answering.
+//! The leader state in openraft's metrics can be stale. A node becomes primary only after a
+//! majority has confirmed its leadership and it has applied all previously committed entries. It
+//! stays primary only while a majority keeps responding.
 
 use std::fmt;
 
 use crate::raft_types::KeyServerNode;
 
-/// What this key server is now.
+/// The current role of this key server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Belongs to no formation yet, or has not caught up since its start.
+    /// The node is not yet part of a cluster, or has not caught up since it started.
     Joining,
-    /// The only one that mints keys.
+    /// The confirmed Raft leader, which is the only key server that generates keys.
     Primary {
-        /// Term of its leadership.
+        /// Raft term in which this node is the leader.
         term: u64,
-        /// Everything up to this log position was applied here when it became primary.
+        /// Log index up to which this node had applied all entries when it became primary.
         index: u64,
-        /// Whether it is known to hold every committed entry, even if other key servers were restored from snapshots.
+        /// Whether this node is known to hold every committed entry, even if other key servers were
+        /// restored from snapshots.
         witnessed: bool,
     },
-    /// Serves with what is committed.
+    /// A non-primary key server, which serves members from the committed state.
     Replica {
-        /// The primary; absent when none was heard within the election timeout.
+        /// The current primary, or `None` if no message from a primary has arrived recently.
         primary: Option<KeyServerNode>,
     },
 }

@@ -12,7 +12,7 @@ use super::state_machine::Application;
 use crate::messages;
 use crate::raft::state_machine::Raft;
 
-/// Follows the consensus and publishes the role until the node stops.
+/// Watches the Raft state and publishes role changes until the node stops.
 pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Sender<Role>) {
     let (raft, lease) = (&links.raft, links.timing.election_maximum);
     let mut metrics = raft.metrics();
@@ -35,7 +35,8 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
         }
         let alone = raft.voter_ids().count() == 1;
         let role = if leads {
-            // Whoever joins is a replica first, however soon it was elected.
+            // A joining node always passes through the replica role, even if it is elected
+            // immediately.
             let replica = Role::Replica { primary: None };
             roles.send_if_modified(|role| *role == Role::Joining && set(role, replica));
             if confirmed.is_none_or(|(of, ..)| of != term) {
@@ -48,8 +49,9 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
                     confirmed = Some((term, index, witnessed));
                 }
             }
-            // Proposals are refused by the consensus itself once the lease is over; this only decides
-            // when to say so, and a busy host is not a lost majority.
+            // Raft itself rejects proposals once the lease expires. This check only affects the
+            // reported role, so it allows twice the lease to avoid mistaking a busy host for a lost
+            // quorum.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
             let held = alone || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
@@ -65,8 +67,9 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
             }
         } else {
             confirmed = None;
-            // A node that has just started may be behind what it had shown before. Asking the consensus whether it has
-            // begun would change its metrics, and this loop would never rest.
+            // After a restart the applied state may be older than what this node served before, so
+            // wait for recovery. Test for an empty log instead of calling `is_initialized`, which
+            // updates the Raft metrics and would make this loop spin.
             if !recovered && !empty {
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }
@@ -82,7 +85,8 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
         };
         recovered |= confirmed.is_some();
         roles.send_if_modified(|current| set(current, role));
-        // The lease can end without any change of the metrics.
+        // Also wake periodically, because the lease can expire without a change in the Raft
+        // metrics.
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return; },
             () = tokio::time::sleep(lease / 4) => {}
@@ -99,7 +103,8 @@ fn set(current: &mut Role, new: Role) -> bool {
     differs
 }
 
-/// Proves leadership by a majority and waits until all that was committed is applied.
+/// Confirms leadership with a majority (ReadIndex) and waits until all committed entries are
+/// applied. Returns the read index.
 async fn confirm<A: Application>(raft: &Raft<A>, lease: Duration) -> Option<u64> {
     let proof = raft.ensure_linearizable(ReadPolicy::ReadIndex);
     let read = tokio::time::timeout(lease, proof).await.ok()?.ok()?;

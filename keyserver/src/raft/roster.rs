@@ -1,61 +1,64 @@
-//! What a key server's configuration says about itself and the others. It may change while the
-//! key server runs.
+//! The configured list of key servers and this node's own details. Both can be reloaded at runtime.
 
 use std::collections::BTreeSet;
 
 use super::plan::MOST;
 use crate::raft_types::KeyServerNode;
 
-/// One of the key servers that form the group.
+/// A key server listed in `cooperative.initialMembers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
     pub name: String,
-    /// `host:port` of its consensus endpoint.
+    /// `host:port` of the key server's Raft listener.
     pub address: String,
-    /// 1 to 100.
+    /// Leadership priority, from 1 to 100.
     pub priority: u8,
 }
 
-/// What the configuration says now.
+/// The key servers according to the current configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
-    /// What this key server tells the others about itself.
+    /// Node information that this key server advertises to its peers.
     pub own: KeyServerNode,
-    /// Who forms the group, in order.
+    /// Key servers that bootstrap the cluster, in configuration order.
     pub initial_members: Vec<InitialMember>,
 }
 
 impl Roster {
-    /// Name of the key server that forms the group; empty when nobody is named.
+    /// Returns the name of the key server that bootstraps the cluster, or an empty string if no key
+    /// server is configured.
     pub fn founder(&self) -> &str {
         self.initial_members
             .first()
             .map_or("", |member| member.name.as_str())
     }
 
-    /// Whether `name` is one of the configured key servers.
+    /// Returns whether `name` is a configured key server.
     pub fn names(&self, name: &str) -> bool {
         self.initial_members
             .iter()
             .any(|member| member.name == name)
     }
 
-    /// Whether a key server with this name and consensus address may take part: the configuration names it, or it is another
-    /// replica of the same set. A set that grows starts replicas before the configuration has reached all others.
+    /// Returns whether a key server with this name and Raft address may join: it is either
+    /// configured or a replica of the same StatefulSet. During a scale-up, new replicas start
+    /// before the updated configuration reaches all key servers.
     pub fn admits(&self, name: &str, address: &str) -> bool {
         self.names(name) || name == self.own.name || self.is_replica(name, address)
     }
 
-    /// Whether one that calls itself so may be looked for at the address that it tells. One that the configuration names is
-    /// looked for where the configuration says: otherwise anybody could take its place while it is down.
+    /// Returns whether a peer claiming `name` may be contacted at its advertised `address`. A
+    /// configured key server must use its configured address, so that no other peer can impersonate
+    /// it while it is down.
     pub(super) fn finds(&self, name: &str, address: &str) -> bool {
         let named = |member: &InitialMember| member.name == name && member.address == address;
         self.initial_members.iter().any(named)
             || (!self.names(name) && self.is_replica(name, address))
     }
 
-    /// Whether it has the next name and place beside this one's: `wan-ks-3` at `wan-ks-3.DOMAIN:PORT` beside `wan-ks-0`. Nobody
-    /// else speaks for a name in the domain of a set.
+    /// Returns whether `name` and `address` belong to the same StatefulSet as this node, such as
+    /// `wan-ks-3` at `wan-ks-3.DOMAIN:PORT` for `wan-ks-0`. Only the StatefulSet's pods can have
+    /// such a DNS name.
     fn is_replica(&self, name: &str, address: &str) -> bool {
         let set = |name: &str| {
             let (set, ordinal) = name.rsplit_once('-')?;
@@ -69,14 +72,14 @@ impl Roster {
             && place.is_some_and(|place| address.strip_prefix(name) == Some(place))
     }
 
-    /// The configured key servers besides this one.
+    /// Returns the configured key servers, excluding this node.
     pub fn others(&self) -> impl Iterator<Item = &InitialMember> {
         self.initial_members
             .iter()
             .filter(|member| member.name != self.own.name)
     }
 
-    /// Consensus addresses of the configured key servers besides this one.
+    /// Returns the Raft addresses of the configured key servers, excluding this node.
     pub(super) fn addresses(&self) -> BTreeSet<String> {
         self.others().map(|member| member.address.clone()).collect()
     }
@@ -131,7 +134,7 @@ mod tests {
         assert!(set.finds("wan-ks-3", &at("wan-ks-3")));
         assert!(set.finds("other", "192.0.2.7:9443"));
         assert!(!set.finds("other", "192.0.2.8:9443"), "it may be down");
-        // Key servers that are named one by one.
+        // Outside a StatefulSet, only explicitly listed key servers are allowed.
         let alone = roster("ks-0", "192.0.2.1:9443");
         assert!(!alone.admits("ks-1", "192.0.2.2:9443"));
         assert!(alone.admits("other", "192.0.2.7:9443"));

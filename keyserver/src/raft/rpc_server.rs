@@ -1,4 +1,4 @@
-//! Answers the other key servers.
+//! Handles requests from other key servers.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,14 +25,15 @@ use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, Types, re
 
 const LONGEST_SNAPSHOT: usize = 1 << 30;
 
-/// What incoming requests are handled with.
+/// Handler for incoming Raft requests.
 pub(super) struct Service<A: Application> {
     pub(super) links: Links<A>,
-    /// When the leader was last heard.
+    /// Time and sender of the last message received from the leader.
     heard: watch::Sender<Option<Heard>>,
-    /// Connections and messages that were refused because they are not of a key server of this group.
+    /// Counter of connections and messages rejected because the sender is not a key server of this
+    /// cluster.
     pub(super) refused: Counter,
-    /// Lines in the log about refused connections.
+    /// Rate limiter for log messages about rejected connections.
     pub(super) refusals: Seldom,
     transfers: Mutex<HashMap<NodeId, Transfer>>,
 }
@@ -44,7 +45,8 @@ struct Transfer {
 }
 
 impl<A: Application> Service<A> {
-    /// A service that tells `heard` of the leader and counts whom it refuses.
+    /// Creates a service that publishes leader messages to `leader_contact` and counts rejections
+    /// in `peers_rejected`.
     pub(crate) fn new(
         links: Links<A>,
         heard: watch::Sender<Option<Heard>>,
@@ -59,7 +61,8 @@ impl<A: Application> Service<A> {
         }
     }
 
-    /// Remembers a key server that is refused, and the other formation that it belongs to. Whether that is news.
+    /// Records a rejected key server and the ID of its cluster. Returns whether the peer is new or
+    /// its cluster ID changed.
     fn note_stranger(&self, stranger: &Introduction, incarnation: Option<Incarnation>) -> bool {
         let foreign_peer = ForeignPeer {
             name: stranger.node.name.clone(),
@@ -72,7 +75,7 @@ impl<A: Application> Service<A> {
             .note(runtime::clock::now(), foreign_peer)
     }
 
-    /// Remembers a key server that wants to be taken in, if it may be.
+    /// Records a join request if the configuration allows the sender to join.
     fn receive(&self, newcomer: Introduction) {
         let (name, address) = (&newcomer.node.name, &newcomer.node.raft_address);
         let (found, admitted) = {
@@ -91,7 +94,8 @@ impl<A: Application> Service<A> {
         }
     }
 
-    /// Counts a request of `received` octets and its answer of `sent`, when its sender is one of the group.
+    /// Counts a request of `received` bytes and its response of `sent` bytes, if the sender is a
+    /// cluster member.
     pub(super) fn count(&self, sender: NodeId, received: usize, sent: usize) {
         let metrics = self.links.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -102,7 +106,7 @@ impl<A: Application> Service<A> {
         }
     }
 
-    /// Answers a request that came from `source`.
+    /// Handles a request received from `source`.
     pub(super) async fn handle(&self, frame: Frame, source: IpAddr) -> Result<Answer, Refusal> {
         let Body::Request(request) = frame.body else {
             return Err(Refusal::SnapshotOrder);
@@ -145,8 +149,8 @@ impl<A: Application> Service<A> {
             return Err(Refusal::OtherNode(identity.node_id));
         }
         let incarnation = frame.incarnation.ok_or(Refusal::NoIncarnation)?;
-        // An empty node joins the formation that first speaks to it; its peers are
-        // authenticated by the transport.
+        // A node without state joins the first cluster that sends it a Raft request. The transport
+        // has already authenticated the sender.
         let adopted = self.links.store.adopt(incarnation).await;
         adopted.map_err(|error| Refusal::Store(error.to_string()))?;
         self.consensus(frame.sender, *request).await
@@ -190,8 +194,9 @@ impl<A: Application> Service<A> {
         })
     }
 
-    /// Returns whether a legitimate leader has an entry of a later term where one is committed here. Raft rules this out, unless
-    /// the key servers that elected it were restored from snapshots.
+    /// Returns whether a legitimate leader has an entry of a later term at an index that is already
+    /// committed here. This can happen only if the key servers that elected the leader were
+    /// restored from snapshots.
     fn contradicts_committed(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.links.store.committed() else {
             return false;
@@ -202,7 +207,7 @@ impl<A: Application> Service<A> {
             && request.vote >= self.links.raft.metrics().borrow_watched().vote
     }
 
-    /// Whether the group removed `sender` on purpose, as far as is known here.
+    /// Returns whether the local membership records `sender` as removed by an administrator.
     fn removed(&self, sender: NodeId) -> bool {
         let metrics = self.links.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,7 +1,7 @@
-//! openraft's state machine: gives committed commands, in order, to the application.
+//! The openraft state machine, which passes committed commands to the application in log order.
 //!
-//! The application lives elsewhere (the runner owns `keyserver-core`); this side only remembers how
-//! far it is and which membership was applied, and stores snapshots.
+//! The event loop owns the application state (`keyserver-core`). This module only tracks the last
+//! applied log ID and membership, and stores snapshots.
 
 use std::future::Future;
 use std::io;
@@ -16,16 +16,17 @@ use crate::raft_types::{
 };
 use crate::storage::Store;
 
-/// The running consensus of one key server.
+/// The openraft node of a key server.
 pub type Raft<A> = openraft::Raft<Types, StateMachine<A>>;
 
-/// Why the application could not take a committed entry or a snapshot. The node stops.
+/// An error applying a committed entry or a snapshot. The error stops the Raft node.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplicationError {
-    /// The task that owns the application has ended.
+    /// The task that owns the application state has exited.
     #[error("the application has ended")]
     Ended,
-    /// The application cannot read a command. What it holds would no longer be what the others hold.
+    /// A committed command could not be decoded. Skipping it would make this node's state diverge
+    /// from its peers.
     #[error(
         "the committed command {index} cannot be read: {cause}; run the version that wrote this data directory"
     )]
@@ -35,7 +36,8 @@ pub enum ApplicationError {
     Snapshot(String),
 }
 
-/// What is replicated: commands in, outcomes out. The same on every key server.
+/// The replicated state machine. Applying a command must produce the same outcome on every key
+/// server.
 pub trait Application: Clone + Send + Sync + 'static {
     /// Applies the command committed at `index`.
     fn apply(
@@ -44,17 +46,19 @@ pub trait Application: Clone + Send + Sync + 'static {
         command: &CommandOctets,
     ) -> impl Future<Output = Result<OutcomeOctets, ApplicationError>> + Send;
 
-    /// Returns whether the application has seen the state of a working primary since this process started.
+    /// Returns whether the application has seen the state of a working primary since this process
+    /// started.
     fn is_current(&self) -> bool;
 
-    /// Returns whether the application is the primary of `term` and lets the commands of secondaries into the log.
+    /// Returns whether the application is the primary for `term` and accepts commands forwarded by
+    /// secondaries.
     fn accepts_commands(&self, term: u64) -> bool;
 
-    /// The whole replicated state as of the last applied command.
+    /// Serializes the replicated state as of the last applied command.
     fn snapshot(&mut self)
     -> impl Future<Output = Result<SnapshotOctets, ApplicationError>> + Send;
 
-    /// Replaces the replicated state by the one that the command at `index` had left.
+    /// Replaces the replicated state with a snapshot taken at log index `index`.
     fn restore(
         &mut self,
         index: u64,
@@ -62,7 +66,7 @@ pub trait Application: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), ApplicationError>> + Send;
 }
 
-/// Binds an [`Application`] to the log.
+/// Adapter that implements openraft's state machine trait for an [`Application`].
 pub struct StateMachine<A> {
     application: A,
     store: Store,
@@ -71,7 +75,7 @@ pub struct StateMachine<A> {
 }
 
 impl<A: Application> StateMachine<A> {
-    /// A state machine at the beginning of the log; openraft restores the newest snapshot.
+    /// Creates a state machine with no entries applied. openraft then restores the latest snapshot.
     pub fn new(application: A, store: Store) -> Self {
         Self {
             application,
@@ -148,7 +152,7 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
     }
 }
 
-/// A view of the state at one position, about to be stored.
+/// The state captured at one log index, ready to be stored as a snapshot.
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,
     contents: Result<SnapshotOctets, ApplicationError>,

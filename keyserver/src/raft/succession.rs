@@ -1,7 +1,8 @@
-//! Leadership for the key server with the highest priority, after every election.
+//! Transfers leadership to the key server with the highest priority after every election.
 //!
-//! Raft elects whoever asks first and is up to date. So the one that was elected looks at the others, and hands over when
-//! one of them is preferred. A key server that comes back later does not push it out.
+//! Raft elects the first up-to-date candidate regardless of priority. The winner therefore checks
+//! its peers and transfers leadership if a peer is preferred. A key server that returns later does
+//! not preempt the leader.
 
 use std::time::Duration;
 
@@ -12,14 +13,15 @@ use super::handles::Links;
 use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, answered_within, entries_behind};
 
-/// How many entries behind a key server may be that is asked to lead.
+/// Maximum replication lag, in log entries, of the target of a leadership transfer.
 const CAUGHT_UP: u64 = 10;
-/// How long the first primary after a start waits for a preferred one, in longest election timeouts. All of a group may
-/// have started together, but not to the second.
+/// How long the first leader after startup waits for a higher-priority key server, as a multiple of
+/// the maximum election timeout. Key servers that start together may come up seconds apart.
 const START: u32 = 5;
 
-/// The key servers in the words of `keyserver-core`, as the leader whose `metrics` these are sees them. Those that it has not
-/// heard for `silence` are not caught up. Empty when it does not lead.
+/// Builds the list of leadership candidates from the leader's `metrics`. A node that has not
+/// responded within `timeout` does not count as caught up. Returns an empty list if this node is
+/// not the leader.
 pub(super) fn survey(metrics: &Metrics, silence: Duration) -> Vec<View> {
     if metrics.replication.is_none() || metrics.heartbeat.is_none() {
         return Vec::new();
@@ -36,13 +38,14 @@ pub(super) fn survey(metrics: &Metrics, silence: Duration) -> Vec<View> {
     servers.collect()
 }
 
-/// The address that decides among equal priorities.
+/// Returns the IP address that breaks ties between equal priorities.
 fn tie_break(node: &KeyServerNode) -> std::net::IpAddr {
     let highest = node.ike_addresses.iter().max().copied();
     highest.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// Looks after each election that this node wins whether another one should lead. Works until the consensus stops.
+/// Checks after each election that this node wins whether another node should lead. Runs until Raft
+/// stops.
 pub(super) async fn watch_elections<A: Application>(links: Links<A>) {
     let mut metrics = links.raft.metrics();
     let mut settled = None;
@@ -64,14 +67,15 @@ pub(super) async fn watch_elections<A: Application>(links: Links<A>) {
     }
 }
 
-/// Keeps the leadership of `term` or hands it on.
+/// Transfers the leadership of `term` to a preferred key server, if one becomes available in time.
 async fn settle<A: Application>(links: &Links<A>, term: u64) {
     let Links { raft, timing, .. } = links;
-    // Who led until now, as far as this process knows.
+    // The last contact identifies the previous leader, if this process has seen one.
     let before = *links.heard.borrow();
     let elected = runtime::clock::now();
     let patience = match before {
-        // Nobody is elected so soon after a word of the leader: it handed over, and chose whom.
+        // An election this soon after a message from the leader must be a deliberate transfer, so
+        // respect that choice.
         Some(heard) if elected.duration_since(heard.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
         None => timing.election_maximum * START,
@@ -84,7 +88,8 @@ async fn settle<A: Application>(links: &Links<A>, term: u64) {
                 return;
             }
             let mut servers = survey(&metrics, timing.election_maximum);
-            // The one that was lost does not push out its successor, however soon it is back.
+            // Exclude the failed leader so that it cannot preempt its successor, even if it returns
+            // quickly.
             servers.retain(|server| before.is_none_or(|heard| heard.leader != server.node));
             let waited = runtime::clock::now().duration_since(elected);
             cooperation::succession(&servers, metrics.id, waited < patience)
@@ -95,11 +100,12 @@ async fn settle<A: Application>(links: &Links<A>, term: u64) {
                 tracing::info!(
                     "transferring leadership to the key server with the highest priority"
                 );
-                // Fails only when the consensus stops, which its own watchers report.
+                // The transfer fails only if Raft is stopping, which is reported elsewhere.
                 let _ = raft.trigger().transfer_leader(node).await;
                 return;
             }
-            // Patience can end without any change of the metrics.
+            // Wake periodically, because the grace period can expire without a change in the Raft
+            // metrics.
             Succession::Wait => {
                 let _ = tokio::time::timeout(timing.heartbeat, metrics.changed()).await;
             }

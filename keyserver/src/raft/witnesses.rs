@@ -1,8 +1,10 @@
-//! Decides whether a new leader is known to hold every committed entry (ADR 16).
+//! Determines whether a new leader is known to hold every committed entry (ADR 16).
 //!
-//! Raft guarantees this only if no voter's disk went back in time. A key server that has just started cannot rule that out for
-//! its own disk, so it still votes but is no witness. It shows this by omitting its last log ID from its vote response,
-//! a field that Raft does not need. The leader holds every committed entry if each majority contains a witness.
+//! Raft guarantees this only if no voter's disk was rolled back. A witness is a voter that knows
+//! its state is current. A key server that has just started cannot rule out a rollback, so it votes
+//! but is not a witness. It signals this by omitting its last log ID, which Raft does not need,
+//! from its vote response. The leader holds every committed entry if every majority contains a
+//! witness.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use super::transport::{Answer, Lane, Request};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> Links<A> {
-    /// Returns whether witnesses elected this node for `term`. Waits briefly for votes that the election did not need.
+    /// Returns whether enough witnesses (voters known to have current state) voted for this node in
+    /// `term`. Waits briefly for votes that arrive after the election was won.
     pub(super) async fn is_elected_by_witnesses(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own = self.store.node_id();
@@ -40,8 +43,9 @@ impl<A: Application> Links<A> {
         matches!(decided, Ok(Ok(election)) if enough(&election))
     }
 
-    /// Returns whether witnesses still follow this node, which lost its majority and regained it within `term`. Restored voters
-    /// may have forgotten another leader that they elected in between.
+    /// Returns whether enough witnesses (voters known to have current state) still follow this node
+    /// after it lost and regained its majority within `term`. Voters restored from snapshots may
+    /// have no record of a leader that they elected in between.
     pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
         let own = self.store.node_id();
         // A follower rejects this request without changing anything.
@@ -58,7 +62,8 @@ impl<A: Application> Links<A> {
         self.has_witnesses(&self.voter_sets(), |id| witnesses.contains(&id))
     }
 
-    /// Sends a request to every other node of `membership`. A node that does not respond in time has no response.
+    /// Sends a request to every other node in `membership`. The response is `None` for a node whose
+    /// request fails or times out.
     pub(super) async fn call_others(
         &self,
         membership: &StoredMembership,

@@ -1,5 +1,5 @@
-//! The admin API's way into the runner: what administrators ask runs in its task, and changes are answered when the log has
-//! spoken.
+//! Runs admin API requests on the event loop task. A request that changes state gets its response
+//! once Raft has committed or rejected the change.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Links, Runner};
 use crate::raft::Role;
 
-/// Runs in the runner's task.
+/// A closure that the admin API runs on the event loop task.
 pub type Question = Box<dyn FnOnce(&mut Runner, &Links) + Send>;
 
-/// The admin endpoint's end of its channel to the runner.
+/// Handle through which the admin API sends requests to the event loop.
 #[derive(Clone)]
 pub struct RunnerHandle {
     sender: mpsc::Sender<Question>,
@@ -22,24 +22,24 @@ pub struct RunnerHandle {
 
 type Outcome = Result<AdminAnswer, ErrorBody>;
 
-/// Changes that wait for the log.
+/// Response channels of admin changes that are waiting for a Raft commit.
 pub(super) type Pending = BTreeMap<AdminTicket, oneshot::Sender<Outcome>>;
 
 impl RunnerHandle {
-    /// A handle, and the runner's end.
+    /// Creates a handle and the event loop's receiver.
     pub fn channel() -> (Self, mpsc::Receiver<Question>) {
         let (sender, receiver) = mpsc::channel(64);
         (Self { sender }, receiver)
     }
 
-    /// Asks and waits for the answer.
-    /// Errors: [`ErrorCode::Internal`] when the runner has ended.
+    /// Runs a closure on the event loop task and returns its result. Fails with
+    /// [`ErrorCode::Internal`] if the event loop has exited.
     pub(crate) async fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Runner, &Links) -> T + Send + 'static,
     ) -> Result<T, ErrorBody> {
         let (reply, answer) = oneshot::channel();
-        // An administrator who has gone needs no answer.
+        // Ignore a failed send, which means that the client is no longer waiting.
         let question: Question =
             Box::new(move |runner, links| drop(reply.send(question(runner, links))));
         let sent = self.sender.send(question).await;
@@ -47,7 +47,7 @@ impl RunnerHandle {
         answer.await.map_err(|_| stopping())
     }
 
-    /// Has a change made, and waits until it is committed or refused.
+    /// Submits a change and waits until it is committed or rejected.
     pub(crate) async fn change(&self, request: AdminRequest) -> Outcome {
         let committed = self.ask(|runner, links| runner.change(links, request));
         committed.await?.await.map_err(|_| stopping())?
@@ -63,7 +63,8 @@ fn stopping() -> ErrorBody {
 }
 
 impl Links {
-    /// Admin address of the primary, when it is another key server and known.
+    /// Returns the primary's admin address, or `None` if the primary is unknown or is this key
+    /// server.
     pub(crate) fn primary_admin_address(&self) -> Option<String> {
         match &*self.role.borrow() {
             Role::Replica {
@@ -73,7 +74,7 @@ impl Links {
         }
     }
 
-    /// The refusal of a key server that does not lead.
+    /// Fails with a not-primary error unless this key server is the primary.
     pub(crate) fn check_primary(&self) -> Result<(), ErrorBody> {
         if matches!(*self.role.borrow(), Role::Primary { .. }) {
             return Ok(());
@@ -93,7 +94,7 @@ impl Runner {
         outcome
     }
 
-    /// Passes on the answers that are there.
+    /// Sends the results of completed admin changes to the waiting clients.
     pub(super) fn answer_administrators(&mut self, links: &Links) {
         while let Some((ticket, result)) = self.core.poll_admin() {
             if let Some(reply) = self.pending.remove(&ticket) {

@@ -1,4 +1,4 @@
-//! The consensus' way to the runner, which owns the replicated state.
+//! Connects the Raft state machine to the event loop, which owns the replicated state.
 
 use keyserver_core::error::CodecError;
 use keyserver_core::server::KeyServer;
@@ -10,10 +10,11 @@ use super::Runner;
 use crate::raft::state_machine::{Application, ApplicationError};
 use crate::raft_types::{CommandOctets, OutcomeOctets, SnapshotOctets};
 
-/// What the consensus hands over, in order. It runs in the runner's task.
+/// A state machine operation that Raft sends to the event loop. Operations run in the order they
+/// were sent.
 pub type Committed = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
-/// What the consensus needs to know about the runner without waiting for it.
+/// Event loop state that Raft can read without waiting for the event loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Standing {
     /// See [`KeyServer::is_current`].
@@ -22,7 +23,7 @@ pub(super) struct Standing {
     pub(super) accepting_term: Option<u64>,
 }
 
-/// Forwards everything to the runner and waits for its answer.
+/// Raft application that forwards each operation to the event loop and waits for the result.
 #[derive(Clone)]
 pub struct RunnerApplication {
     sender: mpsc::Sender<Committed>,
@@ -30,7 +31,7 @@ pub struct RunnerApplication {
 }
 
 impl RunnerApplication {
-    /// The consensus' end, and the runner's.
+    /// Creates the application for Raft and the event loop's receiver.
     pub fn channel(runner: &Runner) -> (Self, mpsc::Receiver<Committed>) {
         let (sender, receiver) = mpsc::channel(256);
         let standing = runner.standing.subscribe();

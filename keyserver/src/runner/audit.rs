@@ -1,4 +1,4 @@
-//! What the key server did and refused: audit log, metrics, traces, and the signing keys it asks for.
+//! Turns the core's audit events into log lines, metrics, traces and signing key requests.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use super::latency::StartTimes;
 use crate::messages;
 use crate::metrics::{Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, figure};
 
-/// A signing key that has to be made.
+/// A request to generate a signing key for a group.
 pub(super) struct SigningKeyWanted {
     pub(super) group_id: u32,
     pub(super) group: String,
@@ -24,24 +24,25 @@ pub(super) struct SigningKeyWanted {
 
 /// A rekey that was committed and is being delivered.
 struct Committed {
-    /// When it was proposed; unknown where another key server did.
+    /// Time at which the rekey was proposed, or `None` if another key server proposed it.
     proposed: Option<Instant>,
     reason: RekeyReason,
     datagrams: usize,
 }
 
-/// Writes the audit log, and keeps the figures and the traces that come from it.
+/// Recorder that writes audit events to the log and derives metrics and traces from them.
 pub(super) struct AuditLog {
     metrics: Metrics,
-    /// From the first datagram on, by the member's address.
+    /// Arrival time of each registration's first datagram, by member address.
     registrations: StartTimes<SocketAddr>,
-    /// Registrations that wait for the log.
+    /// Proposal times of registrations that are waiting for a Raft commit.
     registrations_proposed: StartTimes<SocketAddr>,
-    /// Rekeys that wait for the log, by group and Message ID.
+    /// Proposal times of rekeys that are waiting for a Raft commit, by group and Message ID.
     rekeys_proposed: StartTimes<(String, u32)>,
-    /// From the commit on.
+    /// Commit times of rekeys that are being delivered, by group and Message ID.
     rekeys: StartTimes<(String, u32), Committed>,
-    /// Lines in the log about peers that do not prove who they are: there can be many, and the metrics count all.
+    /// Rate limiter for log messages about authentication failures, which can be numerous. The
+    /// metrics count every failure.
     rejections: Seldom,
 }
 
@@ -57,12 +58,12 @@ impl AuditLog {
         }
     }
 
-    /// A datagram that opens a registration came from `remote`.
+    /// Records that the first datagram of a registration arrived from `remote`.
     pub(super) fn registration_begins(&mut self, now: Instant, remote: SocketAddr) {
         self.registrations.begin(now, remote, ());
     }
 
-    /// `core` gave `action` out to be committed.
+    /// Records when `core` proposed `action`, to measure the commit latency.
     pub(super) fn proposed(&mut self, now: Instant, action: &Action, core: &KeyServer) {
         match action {
             Action::Register(register) => {
@@ -78,7 +79,7 @@ impl AuditLog {
         }
     }
 
-    /// Records `event`; gives back what it asks for.
+    /// Records `event`. Returns a request if the event requires a new signing key.
     pub(super) fn record(&mut self, now: Instant, event: AuditEvent) -> Option<SigningKeyWanted> {
         let message = messages::of(&event);
         match event {
@@ -216,7 +217,8 @@ impl AuditLog {
                 } else {
                     RekeyResult::SilentMembers
                 };
-                // The others hear of it by the log.
+                // Count a rekey only on the key server that created it. Its peers see the same
+                // event through the Raft log.
                 if own {
                     self.metrics.count_rekey(result);
                 }
@@ -257,7 +259,7 @@ impl AuditLog {
         None
     }
 
-    /// A peer did not prove who it is, or did not even try.
+    /// Records a message that was rejected before or during peer authentication.
     fn unproven(
         &mut self,
         now: Instant,
@@ -300,7 +302,7 @@ impl AuditLog {
         self.trace_registration(now, remote, result, describe);
     }
 
-    /// The registration of `remote` is over.
+    /// Emits the trace span for the finished registration of `remote`.
     fn trace_registration(
         &mut self,
         now: Instant,
@@ -310,7 +312,8 @@ impl AuditLog {
     ) {
         let begun = self.registrations.end(remote).map(|(at, ())| at);
         let proposed = self.registrations_proposed.end(remote).map(|(at, ())| at);
-        // A member that is there already asks for one more group without a new first datagram.
+        // A member that registers for another group on an existing IKE SA has no first-datagram
+        // time, so fall back to the proposal time.
         let begun = begun.or(proposed).unwrap_or(now);
         traces::record("registration", begun, |span| {
             span.set("getvpn.remote", remote.to_string());
@@ -322,7 +325,7 @@ impl AuditLog {
         });
     }
 
-    /// Everybody acknowledged a rekey, or was given up.
+    /// Emits the trace span for a rekey once every member has acknowledged it or timed out.
     fn delivered(
         &mut self,
         now: Instant,
@@ -331,7 +334,8 @@ impl AuditLog {
         silent: u32,
         result: RekeyResult,
     ) {
-        // One that another primary committed before this process started.
+        // A rekey that was committed before this process started has no start time, so skip its
+        // trace.
         let Some((committed, rekey)) = self.rekeys.end(&key) else {
             return;
         };

@@ -1,17 +1,18 @@
-//! When registrations and rekeys began, for metrics and traces.
+//! Tracks the start times of registrations and rekeys for metrics and traces.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Most begins that are remembered.
+/// Maximum number of tracked start times.
 const MOST_REMEMBERED: usize = 4096;
-/// After which the begin of something that never ended is forgotten.
+/// Age at which the start time of an unfinished operation may be discarded.
 const LONGEST: Duration = Duration::from_secs(60);
-/// How often those are looked for while there is no room. Whoever sends first datagrams from forged addresses fills it, and
-/// must not have all of them looked at for each datagram.
+/// Minimum interval between scans for expired entries while the map is full. An attacker can fill
+/// the map using spoofed source addresses, and must not be able to trigger a full scan with every
+/// datagram.
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// When things began that may never end; bounded.
+/// A bounded map of start times for operations that may never finish.
 pub(super) struct StartTimes<K, V = ()> {
     begun: BTreeMap<K, (Instant, V)>,
     swept: Option<Instant>,
@@ -27,7 +28,8 @@ impl<K, V> Default for StartTimes<K, V> {
 }
 
 impl<K: Ord, V> StartTimes<K, V> {
-    /// Remembers that `key` began now, and `value` with it; an earlier begin of the same stays.
+    /// Records that the operation `key` started at `now`, along with `value`. An existing unexpired
+    /// entry is kept.
     pub(super) fn begin(&mut self, now: Instant, key: K, value: V) {
         if self.since(now, &key).is_some_and(|ago| ago >= LONGEST) {
             self.begun.remove(&key);
@@ -43,12 +45,12 @@ impl<K: Ord, V> StartTimes<K, V> {
         }
     }
 
-    /// How long ago `key` began.
+    /// Returns the time since the operation `key` started.
     pub(super) fn since(&self, now: Instant, key: &K) -> Option<Duration> {
         self.begun.get(key).map(|(at, _)| now.duration_since(*at))
     }
 
-    /// When `key` began, and what was remembered with it; both are forgotten.
+    /// Removes the operation `key` and returns its start time and value.
     pub(super) fn end(&mut self, key: &K) -> Option<(Instant, V)> {
         self.begun.remove(key)
     }

@@ -1,4 +1,4 @@
-//! Tells when the other key servers hold what was committed.
+//! Waits for committed log entries to be replicated to the other key servers.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{Metrics, answered_within};
 
-/// One that answered no heartbeat for so long is not waited for.
+/// Time without a heartbeat response after which the leader stops waiting for a peer to replicate.
 const CONTACT: Duration = Duration::from_secs(1);
 
-/// Completes when every key server that is in contact holds the log through `index`, and gives it back. Without one it
-/// never does.
+/// Waits until every reachable key server has replicated the log up to `index`, then returns
+/// `index`. Never completes if `index` is `None`.
 pub(super) async fn held_by_all(raft: &Raft<RunnerApplication>, index: Option<u64>) -> u64 {
     let Some(index) = index else {
         return std::future::pending().await;
@@ -29,7 +29,7 @@ pub(super) async fn held_by_all(raft: &Raft<RunnerApplication>, index: Option<u6
 }
 
 fn is_held(metrics: &Metrics, index: u64) -> bool {
-    // Who does not lead delivers nothing.
+    // Only the leader has replication metrics, and only the leader delivers rekeys.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };

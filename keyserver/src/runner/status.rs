@@ -1,4 +1,4 @@
-//! What the key server tells about itself and the others.
+//! Builds the status of this key server and its peers for the admin API and the metrics.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use crate::raft_types::{
     KeyServerNode, Metrics, NodeId, SigningKeys, StoredMembership, answered_within, entries_behind,
 };
 
-/// A peer that acknowledged nothing for so long counts as not reachable.
+/// Time without a heartbeat response after which a peer is reported as unreachable.
 const REACHABLE: Duration = Duration::from_secs(3);
 
-/// Term, and how many known entries are not applied yet.
+/// Returns the current Raft term and the number of log entries not yet applied.
 pub(super) fn progress(raft: &Raft<RunnerApplication>) -> (u64, u64) {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -26,7 +26,8 @@ pub(super) fn progress(raft: &Raft<RunnerApplication>) -> (u64, u64) {
     (metrics.current_term, known.saturating_sub(applied))
 }
 
-/// Voting key servers by whether the primary reaches them: `(reachable, unreachable)`. Only the primary knows.
+/// Returns the numbers of voters as `(reachable, unreachable)`, or `None` if this key server is not
+/// the primary.
 pub(super) fn voters(links: &Links) -> Option<(usize, usize)> {
     if !matches!(*links.role.borrow(), Role::Primary { .. }) {
         return None;
@@ -43,7 +44,7 @@ fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
     id == metrics.id || answered_within(metrics, id, REACHABLE)
 }
 
-/// What was exchanged with each of the other key servers, by its name.
+/// Returns the name and traffic statistics of each peer.
 pub(super) fn exchanged(links: &Links) -> Vec<(String, Exchanged)> {
     let metrics = links.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -55,7 +56,7 @@ pub(super) fn exchanged(links: &Links) -> Vec<(String, Exchanged)> {
 }
 
 impl Runner {
-    /// The status of every group.
+    /// Returns the status of every group.
     pub(super) fn groups(&self, now: Instant) -> Vec<GroupStatus> {
         let names = self.core.group_names().into_iter();
         names
@@ -63,7 +64,7 @@ impl Runner {
             .collect()
     }
 
-    /// The status of this key server.
+    /// Returns the status of this key server.
     pub(crate) fn status(&self, links: &Links) -> ServerStatus {
         let (now, volume) = (runtime::clock::now(), self.volume.status());
         let role = links.role.borrow().clone();
@@ -129,8 +130,10 @@ impl Runner {
     }
 }
 
-/// `members` are what the caller has borrowed of the consensus: borrowed twice at once, it stands still for good as soon as it
-/// has news.
+/// Lists rejected peers and cluster members that are missing from the configuration.
+///
+/// The caller passes `members` from its own borrow of the Raft metrics. Borrowing them again here
+/// would deadlock if Raft updated them in between.
 fn refused_peers(
     core: &KeyServer,
     links: &Links,
@@ -155,7 +158,8 @@ fn refused_peers(
     refused.chain(unnamed).collect()
 }
 
-/// Nobody configured it; or its state is of another origin: which groups it would sign for with another key.
+/// Describes why `foreign_peer` was rejected: it is not configured, or its state comes from another
+/// cluster. The latter description lists the groups whose signing keys differ.
 fn why_refused(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
     let Some(incarnation) = foreign_peer.incarnation else {
         return "the configuration names no such key server".to_owned();

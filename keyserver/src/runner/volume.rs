@@ -1,4 +1,4 @@
-//! Watches the room for the data directory, and warns before there is none.
+//! Monitors free space in the data directory and warns when it runs low.
 
 use std::path::PathBuf;
 
@@ -9,10 +9,10 @@ use crate::messages;
 use crate::metrics::{Metrics, figure};
 use crate::volume::Room;
 
-/// The volume with the data directory.
+/// Free space monitor for the volume that holds the data directory.
 pub(super) struct Volume {
     directory: PathBuf,
-    /// Whether it was told that there is little room.
+    /// Whether the low disk space warning has been logged.
     told: bool,
 }
 
@@ -24,7 +24,7 @@ impl Volume {
         }
     }
 
-    /// Publishes how much room there is. Tells once when it becomes little.
+    /// Updates the disk space metrics, and logs a warning once when free space becomes low.
     pub(super) fn look(&mut self, metrics: &Metrics) {
         let Ok(room) = Room::of(&self.directory) else {
             return;

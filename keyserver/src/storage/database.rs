@@ -1,5 +1,4 @@
-//! The file under the store: opening with every check, and writing several changes as one durable
-//! transaction.
+//! The store's redb file: verification on open, and atomic, durable writes.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +17,7 @@ use crate::raft_types::{Entry, LogId, SnapshotMeta, SnapshotOctets, Vote};
 
 const NAME: &str = "keyserver.redb";
 
-/// One change of the store.
+/// A single modification of the store.
 pub(super) enum Change {
     /// Adds or replaces the entry at `index`.
     Entry {
@@ -30,11 +29,11 @@ pub(super) enum Change {
         name: &'static str,
         record: Zeroizing<Vec<u8>>,
     },
-    /// Removes the entries from `index` on.
+    /// Removes the log entries at and after `index`.
     TruncateFrom {
         index: u64,
     },
-    /// Removes the entries up to and with `index`.
+    /// Removes the log entries up to and including `index`.
     PurgeThrough {
         index: u64,
     },
@@ -43,11 +42,11 @@ pub(super) enum Change {
         data: SnapshotOctets,
     },
     Identity(Identity),
-    /// Removes all entries, the snapshot and the positions that refer to them.
+    /// Removes all log entries, the snapshot, and the committed and purged log IDs.
     DiscardLog,
 }
 
-/// What the store held when it was opened.
+/// The state read from the store when it was opened.
 #[derive(Debug, Default)]
 pub(super) struct Recovered {
     pub(super) vote: Option<Vote>,
@@ -67,7 +66,7 @@ pub(super) struct StoreFile {
 }
 
 impl StoreFile {
-    /// Opens the store of `directory`, making one with a fresh node identity when there is none.
+    /// Opens the store in `directory`, or creates it with a new node ID if it does not exist.
     pub(super) fn open(
         directory: &Path,
         sealing: SealingKey,
@@ -87,7 +86,8 @@ impl StoreFile {
         Self::take_over(database, path, sealing, lock)
     }
 
-    /// The store in an open `database`, after every check.
+    /// Verifies the header and all records of an open `database`, and returns the store with its
+    /// recovered state.
     pub(super) fn take_over(
         database: Database,
         path: PathBuf,
@@ -114,12 +114,12 @@ impl StoreFile {
         &self.path
     }
 
-    /// Makes all `changes` durable, or none of them.
+    /// Writes `changes` atomically and durably.
     pub(super) fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
         guarded(&self.path, "writing", || self.write(changes))
     }
 
-    /// The entries with an index from `first` to `last`, both included, without holes.
+    /// Reads the log entries with indexes in `first..=last`.
     pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
         guarded(&self.path, "reading the log", || {
             let transaction = self.database.begin_read()?;
@@ -154,8 +154,9 @@ impl StoreFile {
     fn write(&self, changes: &[Change]) -> Result<(), Fault> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
-        // Two phases, so that the primary slot is never one that a crash left half written: a
-        // checksum error after a crash is damage and never silently an older state.
+        // Quick repair enables two-phase commit, so a crash never leaves redb's primary commit slot
+        // half written. A checksum error is then reported as corruption instead of causing a silent
+        // rollback to an older state.
         transaction.set_quick_repair(true);
         {
             let mut log = transaction.open_table(LOG)?;
@@ -196,7 +197,7 @@ impl StoreFile {
         Ok(())
     }
 
-    /// Opens every record once and checks that the log has no hole.
+    /// Decrypts and authenticates every record, and checks that the log has no gaps.
     fn verify(&self) -> Result<Recovered, Fault> {
         let transaction = self.database.begin_read()?;
         let state = transaction.open_table(STATE)?;

@@ -1,4 +1,4 @@
-//! What can be wrong with the data directory, each cause with its message and exit code.
+//! Storage errors, with their messages and process exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,10 +7,10 @@ use runtime::exit;
 
 use crate::raft_types::Incarnation;
 
-/// Why the store cannot be opened, or had to stop.
+/// An error opening, reading or writing the store.
 ///
-/// Every variant ends the process. None leads to an empty start: a key server that lost its state
-/// silently would hand out Sender-IDs a second time.
+/// Every variant terminates the process. Starting with an empty state instead is unsafe, because a
+/// key server that silently lost its state would reuse Sender-IDs.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     #[error(
@@ -19,69 +19,69 @@ pub enum StorageError {
     )]
     Locked {
         path: PathBuf,
-        /// What the lock file says about its holder.
+        /// PID of the lock holder, as recorded in the lock file.
         holder: String,
     },
     /// The file is not a key server's store.
     #[error("{}: {what}; it is no key server store, and nothing was changed in it; move it away or correct dataDirectory", path.display())]
     Foreign {
         path: PathBuf,
-        /// How it was recognised.
+        /// Description of the check that the file failed.
         what: String,
     },
     #[error("{}: written in format {found}, this program knows formats up to {known}; start the newer program, or restore a backup", path.display())]
     NewerFormat {
         path: PathBuf,
-        /// The format in the file.
+        /// Format version found in the file.
         found: u32,
-        /// The newest format known here.
+        /// Newest format version that this binary supports.
         known: u32,
     },
     #[error("{}: sealed under key {sealed_under}, but sealingKeyFile holds key {given}; give the key this store was made with", path.display())]
     WrongSealingKey {
         path: PathBuf,
-        /// Identifier of the key in the file.
+        /// ID of the key that the store is encrypted with.
         sealed_under: String,
         /// Identifier of the configured key.
         given: String,
     },
-    /// The store belongs to another formation of key servers.
+    /// The store belongs to a different Raft cluster.
     #[error("{}: belongs to incarnation {stored}, the other key servers are of incarnation {offered}; it is not mixed: use the right dataDirectory, or an empty one to join again", path.display())]
     ForeignIncarnation {
         path: PathBuf,
-        /// Incarnation in the file.
+        /// Cluster ID stored in the file.
         stored: Incarnation,
         offered: Incarnation,
     },
-    /// Stored octets are damaged.
+    /// The stored data is corrupt.
     #[error("{}: damaged: {what}; the process stops rather than trust it. Let this key server join again with an empty dataDirectory; the others hold the state", path.display())]
     Corrupt {
         path: PathBuf,
-        /// What failed its check.
+        /// Description of the failed integrity check.
         what: String,
     },
     #[error("{}: no space left on the device ({cause}); free space and start again, nothing acknowledged is lost", path.display())]
     DiskFull {
         path: PathBuf,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
     /// The device failed to read or to make data durable.
     #[error("{}: input/output error while {action}: {cause}; the process stops because nothing proves what reached the disk", path.display())]
     Disk {
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
-    /// A directory or file cannot be prepared.
+    /// A file or directory could not be created, opened or otherwise set up.
     #[error("{}: cannot {action}: {cause}", path.display())]
     Environment {
         /// The file or directory.
         path: PathBuf,
         action: &'static str,
-        /// The operating system's words.
+        /// The I/O error message.
         cause: String,
     },
     #[error("sealingKeyFile {}: {what}; it must hold exactly 64 hexadecimal digits (32 random octets), made for example with `openssl rand -hex 32`", path.display())]
@@ -89,7 +89,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// The exit code of a process that ends because of this.
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Locked { .. } => exit::LOCKED,

@@ -1,4 +1,4 @@
-//! From the words of the database library to the causes of [`StorageError`].
+//! Converts redb errors and panics into [`StorageError`].
 
 use std::any::Any;
 use std::io;
@@ -7,7 +7,8 @@ use std::path::Path;
 
 use super::error::StorageError;
 
-/// Why a step with the database ended: the library's words, or a cause that is known already.
+/// The failure of a database operation: either a raw redb error or an already classified storage
+/// error.
 pub(super) enum Fault {
     Library(redb::Error),
     Known(StorageError),
@@ -25,8 +26,8 @@ impl From<StorageError> for Fault {
     }
 }
 
-/// Runs `act`, which does `action`, and names the cause when it fails. A panic of the database library over damaged pages
-/// is one.
+/// Runs `operation` and converts a failure into a storage error that names `action`. redb can panic
+/// on damaged pages, so a panic is reported as corruption.
 pub(super) fn guarded<T>(
     path: &Path,
     action: &'static str,

@@ -5,18 +5,18 @@ use redb::TableDefinition;
 use super::sealing::{SealingKeyId, checksum};
 use crate::raft_types::{Incarnation, NodeId};
 
-/// Version of everything in this file, and of the records of `raft_layout`.
+/// Version of the store format, which covers this module's tables and the records of `raft_layout`.
 pub const FORMAT: u32 = 2;
 const MAGIC: &[u8; 8] = b"GETVPNKS";
 const HEADER_LENGTH: usize = 8 + 4 + 8 + 1 + 16 + 8 + 8;
 
-/// Plain header, and its sealed copy.
+/// Table with the plaintext header and a sealed copy of it.
 pub(super) const HEADER: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("header");
 /// Log entries by index, sealed.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// Vote, committed and purged positions, sealed.
+/// Table with the sealed vote, committed log ID and purged log ID.
 pub(super) const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
-/// The newest snapshot and what it covers, sealed.
+/// Table with the latest snapshot and its metadata, both sealed.
 pub(super) const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
 
 pub(super) const PLAIN: &str = "plain";
@@ -24,28 +24,29 @@ pub(super) const SEALED: &str = "sealed";
 pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
-/// Evictions that the key server knew when it discarded its log. Releases that do not know this record ignore it.
+/// Name of the record that preserves member evictions when the log is discarded. Older releases
+/// ignore this record.
 pub(super) const EVICTIONS: &str = "evictions";
 pub(super) const META: &str = "meta";
 pub(super) const DATA: &str = "data";
 
-/// Who a store belongs to.
+/// The node and Raft cluster that a store belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Random, minted with the store.
+    /// Random node ID, generated when the store is created.
     pub node_id: NodeId,
-    /// Absent until the store belongs to a formation of key servers.
+    /// ID of the Raft cluster, or `None` until the node joins a cluster.
     pub incarnation: Option<Incarnation>,
 }
 
-/// What the plain header says.
+/// The contents of the store's plaintext header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) identity: Identity,
     pub(super) sealing_key: SealingKeyId,
 }
 
-/// Why a header cannot be used.
+/// An error parsing the store header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     Foreign,
@@ -102,7 +103,7 @@ impl Header {
     }
 }
 
-/// What a record is bound to when it is sealed.
+/// Builds the AEAD associated data that binds a sealed record to its node, table and key.
 pub(super) fn context(node_id: NodeId, table: &str, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(9 + table.len() + key.len());
     out.extend_from_slice(&node_id.to_be_bytes());

@@ -1,4 +1,4 @@
-//! One process per data directory.
+//! File lock that keeps two processes from using the same data directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -9,17 +9,15 @@ use super::fault::environment;
 
 const NAME: &str = "keyserver.lock";
 
-/// Held while a process uses a data directory; the kernel releases it when the process ends,
-/// however it ends.
+/// An exclusive lock on a data directory. The kernel releases it when the process exits or crashes.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
     file: File,
 }
 
 impl DirectoryLock {
-    /// Takes the lock of `directory` without waiting.
-    /// Errors: [`StorageError::Locked`] when another process holds it, [`StorageError::Environment`] when the lock file
-    /// cannot be made.
+    /// Locks `directory` without blocking. Fails with [`StorageError::Locked`] if another process
+    /// holds the lock, or with [`StorageError::Environment`] if the lock file cannot be created.
     pub(super) fn take(directory: &Path) -> Result<Self, StorageError> {
         let path = directory.join(NAME);
         let mut file = OpenOptions::new()
@@ -33,7 +31,7 @@ impl DirectoryLock {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
-                // The text is only a hint for the administrator.
+                // Ignore read errors, because the holder's PID is only used in the error message.
                 let _ = file.read_to_string(&mut holder);
                 let holder = match holder.trim() {
                     "" => "(unknown)".to_owned(),
@@ -45,8 +43,8 @@ impl DirectoryLock {
                 return Err(environment(&path, "lock the file", &error));
             }
         }
-        // Best effort, for the message of a second process: a full disk must not keep us from
-        // starting here, the store itself will say so.
+        // Record this PID so that a second process can report the lock holder. Ignore errors,
+        // because the store reports a full disk with a better message.
         let _ = file
             .rewind()
             .and_then(|()| file.set_len(0))
@@ -57,8 +55,8 @@ impl DirectoryLock {
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that another thread starts right now
-        // holds a copy of it for a moment, and with it the lock.
+        // Unlock explicitly. A child process that another thread is spawning briefly inherits the
+        // file descriptor and would keep the lock held after the close.
         let _ = self.file.unlock();
     }
 }

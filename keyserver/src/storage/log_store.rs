@@ -1,4 +1,4 @@
-//! openraft's log storage over the [`Store`].
+//! Implements openraft's log storage traits for [`Store`].
 
 use std::fmt::Debug;
 use std::io;
@@ -10,7 +10,8 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use super::store::Store;
 use crate::raft_types::{Entry, LogId, Types, Vote};
 
-/// A read of the log returns at least one entry and stops after so many.
+/// Maximum number of entries returned by one limited log read, which always returns at least one
+/// entry.
 const LARGEST_READ: u64 = 256;
 
 impl RaftLogReader<Types> for Store {

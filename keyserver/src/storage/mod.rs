@@ -1,7 +1,8 @@
-//! What a key server keeps on disk: one crash-safe file, every record sealed.
+//! Persistent storage of a key server: one crash-safe file in which every record is encrypted.
 //!
-//! An error of the disk, a record that does not authenticate, a foreign file or a wrong sealing key
-//! stops the process with its own message and exit code. It never starts empty instead.
+//! A disk error, a record that fails authentication, an unrecognized file or a wrong sealing key
+//! stops the process with a specific message and exit code. The key server never falls back to an
+//! empty state.
 
 mod database;
 mod error;

@@ -1,4 +1,4 @@
-//! Making, recognising and opening the file under the store.
+//! Creates and opens the store's database file and validates its header.
 
 use std::io;
 use std::path::Path;
@@ -14,8 +14,8 @@ use super::sealing::SealingKey;
 
 const CACHE_OCTETS: usize = 16 << 20;
 
-/// Makes a store under a temporary name and moves it into place, so that a crash in between never
-/// leaves a file that looks foreign.
+/// Creates a store under a temporary name and renames it, so that a crash never leaves a partially
+/// initialized store file.
 pub(super) fn create(
     directory: &Path,
     path: &Path,
@@ -54,7 +54,7 @@ pub(super) fn create(
         .map_err(|error| disk(directory, "syncing the data directory", &error))
 }
 
-/// How every store is opened.
+/// Returns the redb builder with the settings used for every store.
 pub(super) fn builder() -> redb::Builder {
     let mut builder = redb::Builder::new();
     builder

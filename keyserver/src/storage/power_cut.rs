@@ -1,6 +1,7 @@
-//! The store on a disk whose power is cut after any call.
+//! Crash consistency test that simulates a power loss after every disk operation.
 //!
-//! What was synced is there afterwards. Of the rest nothing may be, or all, or some with half of the last write.
+//! Synced writes always survive. Unsynced writes are either all lost, all kept, or partly kept with
+//! the last write torn in half.
 
 use std::collections::HashSet;
 use std::io;
@@ -23,7 +24,7 @@ use crate::raft_types::{
     CommandOctets, CommittedLeaderId, Entry, Incarnation, LogId, SnapshotMeta, SnapshotOctets, Vote,
 };
 
-/// What the database library asks of a disk.
+/// An operation that redb performs on its storage backend.
 #[derive(Clone, Debug)]
 enum Call {
     Write { at: usize, octets: Vec<u8> },
@@ -32,7 +33,7 @@ enum Call {
 }
 
 impl Call {
-    /// Does to `contents` what the call asks for.
+    /// Applies this operation to the disk `contents`.
     fn apply(&self, contents: &mut Vec<u8>) {
         match self {
             Self::Write { at, octets } => {
@@ -47,7 +48,7 @@ impl Call {
         }
     }
 
-    /// The first half of a write.
+    /// Returns this operation with a write truncated to its first half.
     fn torn(&self) -> Self {
         match self {
             Self::Write { at, octets } => Self::Write {
@@ -59,7 +60,7 @@ impl Call {
     }
 }
 
-/// A disk in memory that remembers every call; clones share it.
+/// An in-memory disk that records every operation. Clones share the disk.
 #[derive(Clone, Debug)]
 struct Disk(Arc<Mutex<Recording>>);
 
@@ -81,7 +82,7 @@ impl Disk {
         self.0.lock().expect("no call panics")
     }
 
-    /// How many calls there were.
+    /// Returns the number of operations recorded so far.
     fn count(&self) -> usize {
         self.recording().calls.len()
     }
@@ -133,7 +134,8 @@ fn sealing_key() -> SealingKey {
     SealingKey::new([42; 32])
 }
 
-/// Opens the store on `disk` as [`Store::open`] does the one in a file; `directory` has the lock.
+/// Opens a store on `disk` in the same way that [`Store::open`] opens a file. The lock file is
+/// created in `directory`.
 fn open(disk: &Disk, directory: &Path) -> Result<Store, StorageError> {
     let lock = DirectoryLock::take(directory)?;
     let path = directory.join("memory");
@@ -146,7 +148,7 @@ fn open(disk: &Disk, directory: &Path) -> Result<Store, StorageError> {
     Store::serve(file, recovered)
 }
 
-/// All that a store holds.
+/// The complete contents of a store, for comparison.
 #[derive(Debug, PartialEq)]
 struct Contents {
     identity: Identity,
@@ -181,7 +183,8 @@ fn entry(term: u64, index: u64, length: usize) -> Entry {
     }
 }
 
-/// What may be left of calls that were not synced. `turn` decides which of them are lost when some are.
+/// Returns three sets of unsynced operations that could survive a power loss: none, all, and a
+/// subset selected by `round`.
 fn remains(unsynced: &[Call], turn: usize) -> [Vec<Call>; 3] {
     let some = match unsynced.split_last() {
         Some((last, others)) => {
@@ -202,7 +205,8 @@ async fn a_power_cut_after_any_call_loses_nothing_acknowledged_and_leaves_nothin
 
     let disk = Disk::holding(fresh.clone());
     let mut store = open(&disk, directory).expect("it opens");
-    // What the store acknowledged to hold, and after how many calls. Opening it checks and repairs, and changes nothing.
+    // Record each acknowledged state with the number of disk operations so far. The repair that
+    // runs on open does not change the contents.
     let mut acknowledged = vec![(0, Contents::of(&store))];
     let mut note = |store: &Store| acknowledged.push((disk.count(), Contents::of(store)));
     let vote = store.save_vote(&Vote::new_committed(3, 1)).await;
@@ -214,7 +218,7 @@ async fn a_power_cut_after_any_call_loses_nothing_acknowledged_and_leaves_nothin
     let adopted = store.adopt(Incarnation([5; 16])).await;
     adopted.expect("an incarnation");
     note(&store);
-    // The committed position goes to disk with what follows it.
+    // The committed log ID is persisted with the next write.
     store.save_committed(Some(log_id(3, 9)));
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(3, 9)),
@@ -246,7 +250,7 @@ async fn a_power_cut_after_any_call_loses_nothing_acknowledged_and_leaves_nothin
         }
         let done = turn + 1;
         let known = acknowledged.partition_point(|(after, _)| *after <= done);
-        // What was under way may be there already.
+        // The transaction in progress may already be durable, so also accept the next state.
         let expected = &acknowledged[known - 1..acknowledged.len().min(known + 1)];
         for left in remains(&unsynced, turn) {
             let mut contents = synced.clone();

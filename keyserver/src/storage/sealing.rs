@@ -1,10 +1,10 @@
-//! Sealing of everything that reaches the disk.
+//! Encryption at rest for all stored records.
 //!
-//! Each record is encrypted with AES-256-GCM under its own data key, HMAC-SHA-256 of 32 fresh
-//! random octets under the sealing key. A key is used once, so the nonce may be constant, and
-//! neither a truncated and rewritten log nor a rolled back volume ever repeats a (key, nonce) pair.
-//! The context (table, key of the record, store identity) is authenticated, so records cannot be
-//! exchanged for one another.
+//! Each record is encrypted with AES-256-GCM under its own data key, derived as the HMAC-SHA-256 of
+//! a random 32-byte salt under the sealing key. Each data key is used once, so the nonce can be
+//! constant, and neither a rewritten log nor a rolled-back volume repeats a (key, nonce) pair. The
+//! table, record key and node ID are authenticated as associated data, so records cannot be
+//! swapped.
 
 use std::path::Path;
 
@@ -24,26 +24,27 @@ const KEY_ID_LABEL: &[u8] = b"getvpn sealing key identifier 1";
 /// Identifies a sealing key without revealing it.
 pub type SealingKeyId = [u8; 8];
 
-/// The key that protects a store; it is kept apart from the volume.
+/// The master key that encrypts a store. It is kept outside the data volume.
 pub struct SealingKey {
     octets: Zeroizing<[u8; 32]>,
 }
 
-/// The record's octets do not authenticate: damaged, exchanged, or sealed under another key.
+/// An authentication failure of a record that is corrupt, was swapped, or was sealed under another
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the record does not authenticate")]
 pub struct OpenError;
 
 impl SealingKey {
-    /// A key of 32 uniformly random octets.
+    /// Creates a key from 32 uniformly random bytes.
     pub fn new(octets: [u8; 32]) -> Self {
         Self {
             octets: Zeroizing::new(octets),
         }
     }
 
-    /// Reads 64 hexadecimal digits, surrounded by white space at most, from `path`.
-    /// Errors: [`StorageError::SealingKey`], which never shows the file's contents.
+    /// Reads a key of 64 hexadecimal digits from `path`, ignoring surrounding whitespace. A
+    /// returned [`StorageError::SealingKey`] never contains the file's contents.
     pub fn from_file(path: &Path) -> Result<Self, StorageError> {
         let refuse = |what: String| StorageError::SealingKey {
             path: path.to_owned(),
@@ -63,7 +64,7 @@ impl SealingKey {
         Ok(Self::new(octets))
     }
 
-    /// Identifier of this key, safe to show.
+    /// Returns an identifier of this key that is safe to log.
     pub fn id(&self) -> SealingKeyId {
         let tag = self.hmac(&[KEY_ID_LABEL]);
         let mut id = [0; 8];
@@ -71,7 +72,8 @@ impl SealingKey {
         id
     }
 
-    /// Encrypts `plain`, bound to `context`. The result is 49 octets longer.
+    /// Encrypts `plaintext` with `context` as associated data. The result is 49 bytes longer than
+    /// the input.
     pub fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
         let salt: [u8; SALT] = runtime::entropy::bytes();
         let sealed = self
@@ -91,8 +93,8 @@ impl SealingKey {
         out
     }
 
-    /// Decrypts what [`SealingKey::seal`] made with the same `context`.
-    /// Errors: [`OpenError`] when one bit of either differs.
+    /// Decrypts the output of [`SealingKey::seal`]. Fails with [`OpenError`] if the data was
+    /// modified or `context` differs.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let (version, rest) = sealed.split_first().ok_or(OpenError)?;
         let (salt, sealed) = rest.split_first_chunk::<SALT>().ok_or(OpenError)?;
@@ -126,7 +128,8 @@ impl SealingKey {
     }
 }
 
-/// First 8 octets of SHA-256: tells damage apart from a foreign file in plain headers.
+/// Returns the first 8 bytes of the SHA-256 digest. The checksum distinguishes a corrupt plaintext
+/// header from a file of another kind.
 pub(super) fn checksum(octets: &[u8]) -> [u8; 8] {
     let digest = digest::digest(&digest::SHA256, octets);
     let mut out = [0; 8];

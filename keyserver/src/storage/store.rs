@@ -1,7 +1,7 @@
-//! The store of one key server: who it is, its log and vote, and its newest snapshot.
+//! The persistent store of a key server: its node identity, Raft log, vote and latest snapshot.
 //!
-//! Applied state is not written at each entry. It is rebuilt at a start from the newest snapshot
-//! and the log after it, which holds every committed entry that the snapshot does not.
+//! The applied state is not persisted after each entry. It is rebuilt at startup from the latest
+//! snapshot and the committed log entries that follow it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,7 +26,7 @@ use crate::raft_types::{
     Entry, Incarnation, LogId, NodeId, SnapshotMeta, SnapshotOctets, Types, Vote,
 };
 
-/// Handle on the open store; clones share it. The file is released when the last one is dropped.
+/// A cloneable handle to the open store. The file is closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -35,39 +35,40 @@ pub struct Store {
 struct Shared {
     file: Arc<StoreFile>,
     memory: Arc<Mutex<Memory>>,
-    /// Absent only while the store is being dropped.
+    /// Queue of the writer thread. `None` only while the store is being dropped.
     queue: Option<Sender<Operation>>,
     thread: Option<JoinHandle<()>>,
     failure: watch::Receiver<Option<StorageError>>,
     evictions: Vec<Eviction>,
 }
 
-/// What is known without reading the file.
+/// In-memory copy of the store's metadata and unflushed log entries.
 struct Memory {
     identity: Identity,
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Entries that are readable but not yet durable, with the append that brought them.
+    /// Entries that are readable but not yet durable, by index, with the sequence number of the
+    /// append that added them.
     pending: BTreeMap<u64, (u64, Entry)>,
     appends: u64,
-    /// Position of the newest snapshot that this process was given to store.
+    /// Last log ID of the newest snapshot that this process has queued for writing.
     snapshot: Option<LogId>,
-    /// Octets of entries appended since the newest snapshot was stored by this process.
+    /// Bytes of log entries appended since this process last stored a snapshot.
     since_snapshot: usize,
 }
 
 impl Store {
-    /// Opens the store of `directory`, or makes one with a fresh random node identity.
+    /// Opens the store in `directory`, or creates it with a random node ID.
     ///
-    /// Every record is checked; see [`StorageError`] for what stops the start.
+    /// Every record is verified. See [`StorageError`] for the possible failures.
     pub fn open(directory: &Path, sealing: SealingKey) -> Result<Self, StorageError> {
         let (file, recovered) = StoreFile::open(directory, sealing)?;
         Self::serve(file, recovered)
     }
 
-    /// Serves what an open file holds.
+    /// Creates the store for an open file and starts its writer thread.
     pub(super) fn serve(file: StoreFile, recovered: Recovered) -> Result<Self, StorageError> {
         let file = Arc::new(file);
         let memory = Memory {
@@ -95,23 +96,25 @@ impl Store {
         })
     }
 
-    /// Who the store belongs to.
+    /// Returns the node ID and cluster ID of this store.
     pub fn identity(&self) -> Identity {
         self.memory().identity
     }
 
-    /// This data directory's node identity.
+    /// Returns the Raft node ID stored in this data directory.
     pub fn node_id(&self) -> NodeId {
         self.identity().node_id
     }
 
-    /// Tells the first failure of the store, after which it writes nothing any more.
+    /// Returns a receiver for the store's first write error. The store writes nothing after that
+    /// error.
     pub fn failure(&self) -> watch::Receiver<Option<StorageError>> {
         self.shared.failure.clone()
     }
 
-    /// Binds the store to a formation of key servers; a store already bound to it is left alone.
-    /// Errors: [`StorageError::ForeignIncarnation`] when it belongs to another one, or a write error.
+    /// Persists the ID of the Raft cluster that this store belongs to. Does nothing if the same ID
+    /// is already set. Fails with [`StorageError::ForeignIncarnation`] if a different ID is set, or
+    /// with a write error.
     pub async fn adopt(&self, incarnation: Incarnation) -> Result<(), StorageError> {
         let identity = self.identity();
         match identity.incarnation {
@@ -134,14 +137,16 @@ impl Store {
         Ok(())
     }
 
-    /// The newest snapshot.
-    /// Errors: [`StorageError`] when it cannot be read or does not authenticate.
+    /// Reads the latest snapshot. Fails with [`StorageError`] if it cannot be read or fails
+    /// authentication.
     pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotOctets)>, StorageError> {
         self.shared.file.snapshot()
     }
 
-    /// Replaces the newest snapshot, durably. An older one changes nothing: a key server may still be making its own when a
-    /// newer one comes from the primary, and the log is kept from there on only.
+    /// Durably replaces the stored snapshot, unless the given snapshot is older.
+    ///
+    /// A local snapshot can finish after a newer snapshot has arrived from the primary. It must be
+    /// ignored, because the log before the newer snapshot is purged.
     pub async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -154,7 +159,7 @@ impl Store {
             }
             memory.snapshot = meta.last_log_id;
             let meta = raft_layout::write(meta);
-            // With the lock held: the writer gets them in this order.
+            // Enqueue while holding the lock so that the writer receives snapshots in order.
             self.order(vec![Change::Snapshot { meta, data }])
         };
         self.finish(written).await?;
@@ -162,7 +167,7 @@ impl Store {
         Ok(())
     }
 
-    /// Octets of log entries that the newest snapshot does not make superfluous yet.
+    /// Returns the number of bytes appended to the log since this process last stored a snapshot.
     pub fn octets_since_snapshot(&self) -> usize {
         self.memory().since_snapshot
     }
@@ -172,11 +177,13 @@ impl Store {
         self.memory().last
     }
 
-    /// Discards the log and the snapshot, and stores `evictions` in the same transaction. Identity and vote remain.
+    /// Discards the log and the snapshot, and stores `evictions` in the same transaction. The node
+    /// identity and the vote are kept.
     ///
-    /// Stop the consensus first, and open the store again afterwards.
+    /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // An empty write first flushes the committed position, which the writer adds to the next transaction.
+        // Flush the buffered committed log ID with an empty write first. Otherwise the writer would
+        // add it to the transaction that discards the log.
         self.write(Vec::new()).await?;
         let changes = vec![Change::DiscardLog, self.evictions_record(evictions)?];
         self.write(changes).await
@@ -211,7 +218,7 @@ impl Store {
         self.memory().committed
     }
 
-    /// Positions of the last purged and of the last entry.
+    /// Returns the IDs of the last purged entry and the last log entry.
     pub(super) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let memory = self.memory();
         (memory.purged, memory.last)
@@ -232,7 +239,8 @@ impl Store {
         }
     }
 
-    /// Makes `entries` readable now and durable later; `callback` is told when they are.
+    /// Appends `entries`, which are readable immediately. `callback` is invoked once they are
+    /// durable.
     pub(super) fn append(&self, entries: Vec<Entry>, callback: IOFlushed<Types>) {
         let mut changes = Vec::with_capacity(entries.len());
         let mut memory = self.memory();
@@ -303,10 +311,10 @@ impl Store {
         Ok(())
     }
 
-    /// The entries from `first` to `last`, both included, as far as the log has them.
+    /// Returns the entries in `first..=last` that the log contains.
     pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        // Pending entries first: one that is missing here has become durable before, so the file
-        // read below, which starts later, has it.
+        // Read the pending entries before the file. An entry that is no longer pending is already
+        // durable, so the later file read will find it.
         let (first, last, mut recent) = {
             let memory = self.memory();
             let Some(newest) = memory.last.map(|id| id.index()) else {
@@ -347,7 +355,7 @@ impl Store {
         self.finish(self.order(changes)).await
     }
 
-    /// Hands changes to the writer, which carries them out in the order of these calls.
+    /// Queues `changes` for the writer thread, which applies them in order.
     fn order(&self, changes: Vec<Change>) -> oneshot::Receiver<Result<(), StorageError>> {
         let (sender, receiver) = oneshot::channel();
         self.send(Operation::Write {
@@ -357,7 +365,7 @@ impl Store {
         receiver
     }
 
-    /// Waits until they are carried out.
+    /// Waits until the queued changes are durable.
     async fn finish(
         &self,
         written: oneshot::Receiver<Result<(), StorageError>>,
@@ -373,8 +381,8 @@ impl Store {
     }
 
     fn send(&self, operation: Operation) {
-        // Fails only when the writer has panicked; then the answer's channel is closed and the
-        // caller learns it there.
+        // The send fails only if the writer has panicked. The caller then sees a closed response
+        // channel.
         if let Some(queue) = &self.shared.queue {
             let _ = queue.send(operation);
         }

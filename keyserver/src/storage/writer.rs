@@ -1,9 +1,9 @@
-//! The one thread that writes the store.
+//! The store's single writer thread.
 //!
-//! It takes operations in order, joins those that wait into one durable transaction, and reports
-//! each only afterwards: vote, log, truncation and snapshot share one sequence and one sync point.
-//! After the first failure nothing is written any more, because nothing proves what reached the
-//! disk; every later operation gets the same error.
+//! The thread batches queued operations into one durable transaction (group commit) and
+//! acknowledges them afterwards. Votes, log entries, truncations and snapshots therefore share one
+//! order and one sync. After a failure the state on disk is unknown, so nothing more is written and
+//! every later operation gets the same error.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvError, Sender, TryRecvError};
@@ -19,31 +19,32 @@ use crate::raft_types::Types;
 
 const LARGEST_GROUP: usize = 64;
 
-/// Who is told that an operation is durable.
+/// The notification to deliver once a write is durable.
 pub(super) enum Done {
-    /// openraft, about log entries up to the given sequence number of [`Pending`](super::store).
+    /// openraft's flush callback for a log append, and a closure that removes the entries from the
+    /// [store](super::store)'s pending map.
     Appended(IOFlushed<Types>, Box<dyn FnOnce() + Send>),
-    /// A caller that waits.
+    /// The response channel of a waiting caller.
     Answer(oneshot::Sender<Result<(), StorageError>>),
 }
 
 /// A request to the writer.
 pub(super) enum Operation {
-    /// Makes `changes` durable, then reports.
+    /// Writes `changes` durably, then signals `done`.
     Write { changes: Vec<Change>, done: Done },
-    /// Remembers the committed position; it goes to disk with the next write or at the end.
+    /// Buffers the committed log ID, which is persisted with the next write or at shutdown.
     Committed(Zeroizing<Vec<u8>>),
 }
 
-/// A running writer; it ends when `queue` is dropped.
+/// Handle to the writer thread, which exits when `queue` is dropped.
 pub(super) struct Running {
     pub(super) queue: Sender<Operation>,
-    /// Tells the first failure.
+    /// Receiver for the first write error.
     pub(super) failure: watch::Receiver<Option<StorageError>>,
     pub(super) thread: std::thread::JoinHandle<()>,
 }
 
-/// Starts the writer of `file`.
+/// Spawns the writer thread for `file`.
 pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<Running> {
     let (queue, receiver) = std::sync::mpsc::channel();
     let (failure_sender, failure) = watch::channel(None);
@@ -130,7 +131,7 @@ impl Writer {
                     }
                     callback.io_completed(result.clone().map_err(Into::into));
                 }
-                // A caller that no longer waits needs no answer.
+                // Ignore a failed send, which means that the caller is no longer waiting.
                 Done::Answer(sender) => drop(sender.send(result.clone())),
             }
         }

@@ -1,4 +1,4 @@
-//! `keyserver check` finds certificates that members would refuse.
+//! Tests that `keyserver check` detects certificates that members would reject.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ fn authority(name: &str) -> CertificateParams {
     params
 }
 
-/// What it says with these files for members: the summary, or the fault.
+/// Writes the given IKE credentials, runs the check, and returns its summary or error message.
 fn check(configuration: &Path, chain: &[&str], key: &KeyPair, trust: &str) -> String {
     let file = |name: &str, text: &str| {
         let path = configuration.with_file_name(name);
@@ -93,7 +93,7 @@ fn certificates_that_members_would_refuse_are_found_before_one_asks() {
     let said = check(&path, &[&root_pem], root.key(), &root_pem);
     assert!(said.contains("that of the authority `CN=root`"), "{said}");
 
-    // Members with a key of their own do not need the name in the certificate.
+    // With pre-shared keys configured, a name mismatch in the certificate is only a warning.
     let both = by_key.replace("psk.yaml", &format!("psk.yaml, {files}"));
     std::fs::write(&path, both).expect("written");
     let said = check(&path, &[&other, &middle_pem], &own, &root_pem);

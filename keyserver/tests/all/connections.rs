@@ -1,4 +1,5 @@
-//! Connections between key servers: replaced before their end, and worth no more than their certificates.
+//! Tests that connections between key servers are renewed before they expire and never outlive
+//! their certificates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 use tokio_rustls::TlsConnector;
 
-/// Times with which a busy machine is not taken for a dead primary.
+/// Returns Raft timing with election timeouts long enough that a busy host does not trigger an
+/// election.
 fn patient(heartbeat: Duration, connection_lifetime: Duration) -> Timing {
     Timing {
         heartbeat,
@@ -33,8 +35,10 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
     metrics.borrow_and_update().current_term
 }
 
-/// Notes the longest time, in milliseconds, in which key server `at` hears nothing from the primary. It is counted in
-/// steps, with the one that has begun: while the machine stands still, nobody speaks, and that is one step more at most.
+/// Tracks the longest gap, in milliseconds, between messages from the primary at key server `at`.
+///
+/// The gap is counted in timer ticks, rounded up. A stall of the whole test host therefore adds at
+/// most one tick.
 fn longest_silence(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
     const STEP: u64 = 200;
     let longest = Arc::new(AtomicU64::new(0));
@@ -61,8 +65,8 @@ fn longest_silence(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
 // GET VPN rows 75, 208, 215
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_replaced_before_their_end_and_no_announcement_is_missed() {
-    // Another connection is asked for three seconds before the end of each at the latest, and commands are announced many
-    // times in one interval: a busy machine cuts nothing off and misses nothing.
+    // Renewal starts at least three seconds before a connection expires, and many commands are
+    // replicated per heartbeat interval. These margins keep the test stable on a busy host.
     let (lifetime, heartbeat) = (Duration::from_secs(12), Duration::from_secs(2));
     let cluster = Cluster::start_with(3, patient(heartbeat, lifetime)).await;
     let primary = cluster.primary().await;
@@ -79,8 +83,8 @@ async fn connections_are_replaced_before_their_end_and_no_announcement_is_missed
     let at_start: Vec<u64> = (0..3).map(renewed).collect();
     let times = |index: usize| renewed(index) - at_start[index];
     let often = || (0..3).all(|index| times(index) >= 4);
-    // Two lives of every connection, while every key server has something to say. On a busy machine the last of them may be
-    // replaced a little later.
+    // Propose commands on every key server for two connection lifetimes. On a busy host, continue
+    // until the last renewals have happened.
     let mut expected = vec![b"first".to_vec()];
     while runtime::clock::now() < start + lifetime * 2 || !often() {
         let late = runtime::clock::now() > start + PATIENCE;
@@ -98,7 +102,7 @@ async fn connections_are_replaced_before_their_end_and_no_announcement_is_missed
     for longest in silences {
         let longest = Duration::from_millis(longest.load(Ordering::Relaxed));
         println!("longest silence {longest:?}");
-        // Two intervals would pass without one announcement.
+        // A missed heartbeat would cause a gap of two intervals.
         assert!(longest < 2 * heartbeat, "{longest:?}");
     }
 }
@@ -110,7 +114,8 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     let life = Duration::from_secs(15);
     let files = cluster.issue_for("ks-2", life);
     let end = runtime::clock::now() + life;
-    // Timers end the connections. On a busy machine they are late, and this one with them.
+    // Connection expiry timers fire late on a busy host, so measure against a timer that is delayed
+    // equally.
     let timer = tokio::spawn(async move {
         tokio::time::sleep_until(end.into()).await;
         runtime::clock::now()
@@ -126,7 +131,8 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     let silent = || last().is_some_and(|at| runtime::clock::now() >= at + 6 * heartbeat);
     until("nobody speaks with it any more", || silent().then_some(())).await;
     let last_word = last().expect("it was heard before");
-    // Certificates count in seconds, and in the last one a connection may still be made.
+    // Certificate validity has a resolution of one second, so a connection can still be established
+    // during the last second.
     assert!(
         last_word <= ended + Duration::from_secs(2),
         "{:?}",
@@ -146,7 +152,7 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
     let times = patient(Duration::from_millis(500), Duration::from_secs(3600));
     let cluster = Cluster::start_with(3, times).await;
     let primary = cluster.primary().await;
-    // Every kind of connection is in use.
+    // Propose on every key server so that the log and proposal connections are established.
     let mut expected = Vec::new();
     for index in 0..3 {
         let command = format!("before {index}");
@@ -159,7 +165,7 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
     let (server, client) = &cluster.node(primary).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
-    // Longer than any election takes.
+    // Keep proposing long enough for an election to become visible.
     let end = runtime::clock::now() + Duration::from_secs(8);
     while runtime::clock::now() < end {
         let command = format!("command {}", expected.len());
@@ -174,7 +180,7 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
     );
     assert_eq!(cluster.node(primary).renewed.get(), 0, "none could be made");
 
-    // When the others have the authority too, every connection is replaced.
+    // Once the peers trust the new CA too, every connection is replaced.
     for index in 0..3 {
         let (server, client) = &cluster.node(index).credentials;
         server.send_replace(server_tls(&files));
@@ -199,7 +205,7 @@ async fn a_host_that_holds_every_connection_makes_room_for_a_key_server_elsewher
         let stream = connector.connect(address.ip().into(), stream).await;
         held.push(stream.expect("a key server's certificate"));
     }
-    // One too many: when it is closed, all places are taken.
+    // One connection exceeds the limit. Its closure shows that all slots are in use.
     let closed = held.iter_mut().map(|stream| Box::pin(stream.read_u8()));
     let (closed, ..) = tokio::time::timeout(PATIENCE, select_all(closed))
         .await

@@ -1,4 +1,5 @@
-//! A disk without room: the key server ends rather than promise what it cannot keep, and goes on when there is room.
+//! Tests that a key server exits on a full disk instead of acknowledging unpersisted writes, and
+//! recovers once space is freed.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use crds::admin::request::RekeyRequest;
 use keyserver::volume::Room;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// A small file system in memory.
+/// A small tmpfs mount.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -26,14 +27,14 @@ impl SmallDisk {
         self.0.join("filler")
     }
 
-    /// Leaves little free, but something.
+    /// Fills the disk until only `bytes` bytes are free.
     fn leave(&self, octets: u64) {
         let free = Room::of(&self.0).expect("mounted").free;
         let filler = vec![0_u8; usize::try_from(free - octets).expect("a small disk")];
         std::fs::write(self.filler(), filler).expect("there is room");
     }
 
-    /// Leaves not an octet free.
+    /// Fills the disk completely.
     fn fill(&self) {
         let mut file = std::fs::File::create(self.filler()).expect("a file");
         for size in [64 << 10, 4096, 1] {
@@ -63,7 +64,7 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
         .expect("accepted");
     let before = keyed(&client, "voice").await;
 
-    // Somebody is told while there is still room.
+    // The key server warns before the disk is completely full.
     disk.leave(400 << 10);
     servers.logged(0, "volume_nearly_full").await;
     let volume = client.status().await.expect("status").volume;
@@ -85,7 +86,8 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
     disk.fill();
     let deadline = runtime::clock::now() + PATIENCE;
     while !servers.log(0).contains("no space left") {
-        // The file may still have room for some changes; and one that is refused may be so for another reason.
+        // Retry until the log reports the full disk. The database file may have free pages for a
+        // few more writes, and a rekey can also fail for other reasons.
         let changed = client.rekey("voice", &RekeyRequest::default()).await;
         assert!(
             runtime::clock::now() < deadline,

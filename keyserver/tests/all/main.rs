@@ -1,4 +1,4 @@
-//! The key server: its store, its consensus, and the real program on loopback.
+//! Integration tests of the key server's storage, Raft layer and binary, on loopback.
 
 mod check;
 mod connections;

@@ -1,4 +1,4 @@
-//! Key servers that come, go, and lose their volumes, on loopback.
+//! Tests of Raft membership as key servers join, leave and lose their volumes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::support::commands::{commands, fill};
 use keyserver::raft::{RemovalError, Role};
 use openraft::async_runtime::WatchReceiver;
 
-/// Names of the voters, as key server `at` knows them.
+/// Returns the names of the voters according to key server `at`.
 fn voters(cluster: &Cluster, at: usize) -> BTreeSet<String> {
     let mut metrics = cluster.node(at).consensus.links.raft.metrics();
     let metrics = metrics.borrow_and_update();
@@ -36,7 +36,8 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
     metrics.borrow_and_update().current_term
 }
 
-/// Asks key server `at` to remove `name`. On a busy machine no majority may answer it in time: it is asked again then.
+/// Requests the removal of `name` from key server `at`. Retries an unfinished removal, which can
+/// occur on a busy host.
 async fn removal(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
     let remover = cluster.node(at).consensus.links.clone();
     let deadline = runtime::clock::now() + PATIENCE;
@@ -51,17 +52,17 @@ async fn removal(cluster: &Cluster, at: usize, name: &str) -> Result<(), Removal
     }
 }
 
-/// The configuration of those that run names who is configured now.
+/// Pushes the current list of configured key servers to every running node.
 fn name_all(cluster: &Cluster) {
     for (index, node) in cluster.running() {
         node.roster.send_replace(cluster.roster(index));
     }
 }
 
-/// Has key server 0 remove one that is there.
+/// Removes an existing key server through key server 0.
 async fn remove(cluster: &Cluster, name: &str) {
     let answer = removal(cluster, 0, name).await;
-    // What an earlier try finished it does not know any more.
+    // `NotFound` means that an earlier attempt already completed the removal.
     let gone = matches!(answer, Ok(()) | Err(RemovalError::Unknown(_)));
     assert!(gone, "{name}: {answer:?}");
 }
@@ -104,7 +105,7 @@ async fn the_primary_takes_in_whom_its_changed_configuration_names() {
     cluster.configured = 1;
     cluster.restart(0).await;
     cluster.primary().await;
-    // The newcomer knows nobody who could take it in.
+    // Give the new key server a wrong address for the primary, so that it cannot request to join.
     let mut stale = cluster.roster(1);
     stale.initial_members[0].address = "127.0.0.1:1".to_owned();
     let newcomer = cluster.spawn(1).await;
@@ -137,7 +138,7 @@ async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_s
         .then_some(())
     })
     .await;
-    // Long after it would have formed a group.
+    // Wait much longer than bootstrapping a new cluster would take.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let store = cluster.node(0).consensus.links.store.clone();
     assert_eq!(store.identity().incarnation, None);
@@ -146,7 +147,7 @@ async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_s
         Role::Joining
     );
     drop(store);
-    // One that was formed and is alone cannot lead either; with the second one all is as before.
+    // A single surviving member has no quorum. The cluster recovers once the second member is back.
     cluster.restart(1).await;
     until("it knows of the formed group", || {
         let why = cluster.node(0).waits_for();
@@ -177,7 +178,7 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
         removal(&cluster, 1, "ks-2").await,
         Err(RemovalError::NotPrimary)
     );
-    // A voter goes while it runs; the learner votes in its place.
+    // Remove a running voter. The learner is promoted to replace it.
     remove(&cluster, "ks-2").await;
     voting(&cluster, 0, ["ks-0", "ks-1", "ks-3"]).await;
     let before = (term(&cluster, 0), cluster.primary().await);
@@ -199,12 +200,12 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
             .then_some(())
     })
     .await;
-    // Although the configuration still names it.
+    // The removed key server stays out even though the configuration still lists it.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0", "ks-1", "ks-3"]));
     assert_eq!((term(&cluster, 0), cluster.primary().await), before);
 
-    // The next primary remembers it, too.
+    // The removal remains in effect under the next primary.
     cluster.kill(0).await;
     let next = cluster.primary().await;
     assert_ne!(next, 2);
@@ -212,7 +213,7 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!voters(&cluster, next).contains("ks-2"));
 
-    // With an empty volume it is welcome.
+    // The removed key server can rejoin with an empty volume.
     cluster.kill(2).await;
     std::fs::remove_dir_all(cluster.directory(2)).expect("emptied");
     cluster.restart(2).await;
@@ -259,8 +260,8 @@ async fn of_two_key_servers_the_one_that_ends_hands_its_vote_to_the_other() {
     cluster.restart(0).await;
     cluster.converged(&commands(0..5)).await;
     assert_eq!(cluster.primary().await, 1);
-    // And the other way round: what was taken from the first can be given back. What it holds by now it may have to
-    // acknowledge before anything is given to it.
+    // Transfer leadership back to ks-0. Retry, because ks-0 becomes a candidate only after it has
+    // acknowledged the replicated log.
     let leads = |index| {
         matches!(
             *cluster.node(index).consensus.links.role.borrow(),
@@ -273,6 +274,6 @@ async fn of_two_key_servers_the_one_that_ends_hands_its_vote_to_the_other() {
         assert!(runtime::clock::now() < deadline, "ks-0 does not take over");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // The one that gave it away may need a moment to notice.
+    // The former leader may take a moment to update its role.
     until("ks-0 alone leads", || (leads(0) && !leads(1)).then_some(())).await;
 }

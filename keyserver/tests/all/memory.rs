@@ -1,4 +1,4 @@
-//! What key servers forget is not in their memory any more.
+//! Tests that discarded keys are erased from the key servers' memory.
 
 use crds::admin::request::RekeyRequest;
 
@@ -6,7 +6,7 @@ use crate::support::cluster::{PATIENCE, until};
 use crate::support::member::Member;
 use crate::support::process::{Processes, keyed, policy};
 
-/// Octets of a traffic key, without its salt.
+/// Length of a traffic key in bytes, excluding the salt.
 const KEY: usize = 32;
 
 #[tokio::test]

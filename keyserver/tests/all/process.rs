@@ -1,4 +1,4 @@
-//! The real program: one key server, three key servers, and what it says when it cannot start.
+//! Tests of the key server binary: a single node, a three-node cluster, and startup errors.
 
 use std::time::Duration;
 
@@ -60,11 +60,11 @@ async fn one_key_server_takes_a_group_makes_its_keys_and_keeps_them_over_a_resta
             .collect()
     };
     assert_eq!(spis(&after), spis(&before));
-    // Counters are those of a process: what the log of the consensus brings back is not counted again.
+    // Counters reset on restart, and events replayed from the Raft log are not counted again.
     rekeys(&servers, 0).await;
 }
 
-/// Whether the primary says that `name` answers it. A replica cannot tell.
+/// Returns whether the primary reports `name` as reachable. Replicas do not track reachability.
 async fn primary_reaches(client: &Client, name: &str) -> bool {
     let Ok(status) = client.status().await else {
         return false;
@@ -91,7 +91,7 @@ async fn three_key_servers_agree_and_survive_the_loss_of_the_primary() {
     for index in 0..3 {
         servers.ready(index).await;
     }
-    // A replica names the primary, and the client follows.
+    // A replica redirects the client to the primary.
     let client = servers.client(&[2, 1, 0]);
     client
         .put_group(&policy("voice", 7))
@@ -137,7 +137,8 @@ async fn three_key_servers_agree_and_survive_the_loss_of_the_primary() {
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Asked to step down, the new primary hands over to the highest priority that is there.
+    // On step-down, the primary transfers leadership to the reachable key server with the highest
+    // priority.
     let others = servers.client(&[1, 2]);
     let deadline = runtime::clock::now() + PATIENCE;
     while !primary_reaches(&others, "ks-0").await {
@@ -147,11 +148,13 @@ async fn three_key_servers_agree_and_survive_the_loss_of_the_primary() {
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // A handover can miss its target where that one was not heard of for a moment; whoever leads then is asked again.
+    // The transfer can skip ks-0 if it briefly missed heartbeats, so repeat the step-down until
+    // ks-0 leads.
     let deadline = runtime::clock::now() + PATIENCE;
     while others.status().await.expect("status").primary.as_deref() != Some("ks-0") {
         assert!(runtime::clock::now() < deadline, "ks-0 does not lead");
-        // Refused while nobody leads, and by one that has just handed over.
+        // Ignore errors. A step-down is rejected while there is no leader and right after a
+        // transfer.
         let _ = others.step_down().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -227,7 +230,8 @@ async fn a_signing_key_leaves_only_encrypted_and_is_not_replaced_without_approva
     let same = SigningKeyRotationRequest {
         label: Some("data-2".to_owned()),
     };
-    // The rekey that tells the members, of whom there are none, adopts it.
+    // The new signing key becomes active with the rekey that announces it, even though the group
+    // has no members.
     let deadline = runtime::clock::now() + PATIENCE;
     while client
         .group("data")
@@ -264,7 +268,7 @@ async fn what_keeps_a_key_server_from_starting_is_said_with_its_exit_code() {
     servers.start(0);
     servers.ready(0).await;
 
-    // A second process on the same addresses and directory.
+    // Start a second process with the same addresses and data directory.
     let (status, words) = servers.run_to_end(0, &[]);
     assert!(words.contains("in use"), "{words}");
     assert_ne!(status.code(), Some(0));

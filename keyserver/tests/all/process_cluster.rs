@@ -1,4 +1,5 @@
-//! The real program as replicas of one set: names, growth, removal, orderly end, new credentials.
+//! Tests of key server processes configured like StatefulSet replicas: host names, scale-up,
+//! removal, graceful shutdown and credential reload.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ async fn replicas_are_told_apart_by_their_environment_and_call_each_other_by_nam
     );
     let priorities: Vec<u8> = status.peers.iter().map(|peer| peer.priority).collect();
     assert_eq!(priorities, [100, 95, 90]);
-    // A group is not needed to be ready, and a change at a replica finds the primary by its name.
+    // The replicas became ready without any group. A change sent to a replica is redirected to the
+    // primary's host name.
     servers
         .client(&[2])
         .put_group(&policy("voice", 7))
@@ -87,7 +89,7 @@ async fn a_replica_that_waits_for_the_others_rests() {
 
 #[tokio::test]
 async fn a_primary_that_ends_in_order_leaves_no_gap() {
-    // Without a handover nobody would be elected before.
+    // Without a leadership transfer, electing a new primary would take longer than this limit.
     within(Duration::from_secs(6), async || {
         let mut servers = Processes::prepare_shared(3).all_ready().await;
         let client = servers.client(&[1, 2]);
@@ -106,7 +108,7 @@ async fn a_primary_that_ends_in_order_leaves_no_gap() {
             primary.is_some_and(|primary| primary != "ks-0")
         })
         .await;
-        // It is known before it takes changes in.
+        // The new primary appears in the status before it accepts changes, so retry.
         while let Err(error) = client.rekey("voice", &RekeyRequest::default()).await {
             let waited = runtime::clock::now().duration_since(started);
             assert!(waited < PATIENCE, "{error}");
@@ -117,7 +119,7 @@ async fn a_primary_that_ends_in_order_leaves_no_gap() {
         assert!(status.success(), "{}", servers.log(0));
         let ended = runtime::clock::now().duration_since(started);
         println!("a gap of {gap:?}, and {ended:?} until it ended");
-        // One that takes long to end counts like a gap.
+        // Treat a slow shutdown as a failure too, by reporting its duration instead of the gap.
         if ended < Duration::from_secs(20) {
             gap
         } else {
@@ -138,7 +140,7 @@ async fn a_primary_asked_to_remove_itself_hands_over_goes_and_stays_out() {
     assert_eq!(removal(&client, "ks-9").await, Err(ErrorCode::PeerNotFound));
     remove(&client, "ks-0").await;
     let others = servers.client(&[1, 2]);
-    // One that does not lead may lag a moment behind.
+    // A replica's status may briefly lag behind the primary's.
     let status = shows(&others, "two are left and one of them leads", |status| {
         status.peers.len() < 3 && status.primary.is_some()
     })
@@ -158,7 +160,7 @@ async fn a_primary_asked_to_remove_itself_hands_over_goes_and_stays_out() {
     assert!(servers.get(0, "/livez").starts_with("HTTP/1.1 200"));
     let after = others.status().await.expect("status");
     assert_eq!((after.term, after.peers.len()), (term, 2));
-    // Two left: one votes, and it can go as well.
+    // Of the two remaining key servers only the primary votes, and it can be removed too.
     let primary = after.primary.expect("known");
     remove(&others, &primary).await;
     let last = if primary == "ks-1" { 2 } else { 1 };
@@ -186,7 +188,8 @@ async fn a_running_key_server_follows_its_configuration_and_survives_a_bad_one()
     servers.logged(0, "has a new list of key servers").await;
     servers.start(1);
     servers.ready(1).await;
-    // It is ready with the first part of the log, which may not say yet that it belongs to the group.
+    // The new replica can become ready before it receives the log entry that adds it to the
+    // membership.
     let client = servers.client(&[1]);
     let status = shows(&client, "two", |status| status.peers.len() == 2).await;
     assert_eq!(status.primary.as_deref(), Some("ks-0"));
@@ -211,7 +214,7 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     }
     let old = servers.shown_certificate(0, false).await;
 
-    // Damaged files keep the old credentials.
+    // The old credentials stay active while a file is invalid.
     let key = servers.home().join("tls/ks-0.key");
     std::fs::write(&key, "nothing").expect("written");
     servers
@@ -228,11 +231,11 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
         }
     }
 
-    // A member gets another key; the old one is refused then, the new one works.
+    // Change a member's pre-shared key. The old key must then be rejected and the new key accepted.
     let path = servers.home().join("psk.yaml");
     let text = std::fs::read_to_string(&path).expect("readable");
     let text = text.replacen(&"0c".repeat(32), &"0f".repeat(32), 1);
-    // Put in its place at once, so that nobody reads half a file.
+    // Replace the file atomically so that the key server never reads a partial file.
     let next = path.with_extension("next");
     std::fs::write(&next, text).expect("written");
     std::fs::rename(&next, &path).expect("in its place");

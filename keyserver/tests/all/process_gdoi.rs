@@ -1,4 +1,4 @@
-//! The real program and a member that speaks GDOI.
+//! Tests of the key server binary with a GDOI member.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 use crate::support::cluster::PATIENCE;
 use crate::support::process::{Processes, keyed, policy};
 
-/// A router on a real socket.
+/// A simulated GDOI router on a real UDP socket.
 struct Router {
     socket: UdpSocket,
     local: SocketAddr,
@@ -31,7 +31,7 @@ impl Router {
         Self { socket, local }
     }
 
-    /// The next datagram until `due`, and who sent it.
+    /// Receives the next datagram and its source address, or returns `None` at `deadline`.
     async fn receive(&self, due: std::time::Instant) -> Option<(Vec<u8>, SocketAddr)> {
         let mut buffer = vec![0; 65_535];
         let received = tokio::time::timeout_at(due.into(), self.socket.recv_from(&mut buffer));
@@ -72,7 +72,7 @@ impl Router {
         }
     }
 
-    /// Takes the next rekey in and acknowledges it; the SPIs of its keys.
+    /// Receives and acknowledges the next rekey, and returns the SPIs of its TEKs.
     async fn follow(&self, receiver: &mut Receiver) -> Vec<gikev2::wire::Spi> {
         let deadline = runtime::clock::now() + PATIENCE;
         loop {
@@ -85,14 +85,14 @@ impl Router {
                     sent.await.expect("sent");
                     return accepted.keys.teks.iter().map(|key| key.spi).collect();
                 }
-                // It came twice before the acknowledgement did.
+                // The key server retransmitted a rekey before the acknowledgement arrived.
                 Received::Duplicate { .. } => {}
             }
         }
     }
 }
 
-/// A group that members with GDOI may join.
+/// Returns a group policy that allows GDOI members.
 fn open_policy() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.registration.gdoi = Some(GdoiPolicy::default());
@@ -112,7 +112,7 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
     client.put_group(&open_policy()).await.expect("accepted");
     let status = keyed(&client, "voice").await;
 
-    // The key comes while the program runs.
+    // Add the router's pre-shared key while the key server is running.
     let path = servers.home().join("psk.yaml");
     let file = std::fs::OpenOptions::new().append(true).open(path);
     let key = "0e".repeat(32);

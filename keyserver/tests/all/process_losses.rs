@@ -1,4 +1,5 @@
-//! The real program when key servers are lost: how soon it shows, who registers meanwhile, and how they catch up.
+//! Tests of key server process failures: detection time, registration during the outage, and
+//! catch-up afterwards.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -16,25 +17,25 @@ use futures::future::join_all;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
 use nix::sys::signal::Signal;
 
-/// Members of the storm.
+/// Number of members that register concurrently.
 const MEMBERS: u8 = 60;
-/// All of them must be back in this time, a quarter of the shortest life that a traffic key may have.
+/// Time within which all members must re-register: a quarter of the minimum traffic key lifetime.
 const TARGET: Duration = Duration::from_secs(30);
-/// As members have it in their first round.
+/// Retransmission policy that members use on their first pass through the key server list.
 const MEMBER_PATIENCE: RetransmissionPolicy = RetransmissionPolicy {
     initial: Duration::from_millis(250),
     maximum: Duration::from_secs(4),
     repetitions: 2,
 };
 
-/// A policy whose signing key is made in no time.
+/// Returns a policy that uses Ed25519, whose signing key is fast to generate.
 fn quick() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.rekey.signature = SignatureAlgorithm::Ed25519;
     policy
 }
 
-/// Waits until the primary says this of a key server.
+/// Waits until the reported status of the peer `name` satisfies `predicate`.
 async fn until(client: &Client, name: &str, what: &str, holds: impl Fn(&PeerStatus) -> bool) {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
@@ -54,14 +55,14 @@ async fn until(client: &Client, name: &str, what: &str, holds: impl Fn(&PeerStat
 // GET VPN row 219
 #[tokio::test]
 async fn a_key_server_that_falls_silent_or_dies_is_marked_down_within_five_missed_retries() {
-    // An interval of 10 s and five retries of 2 s, and one second more.
+    // Allow a 10 s interval, five retries of 2 s each, and a margin of 1 s.
     let longest = Duration::from_secs(10 + 5 * 2 + 1);
     let mut servers = Processes::prepare(3).all_ready().await;
     let client = servers.client(&[0]);
     let answers = |peer: &PeerStatus| peer.reachable == Some(true);
     let is_down = |peer: &PeerStatus| peer.reachable == Some(false);
     until(&client, "ks-2", "answers", answers).await;
-    // One that stands still keeps its connections.
+    // A process paused with SIGSTOP keeps its TCP connections open.
     servers.signal(2, Signal::SIGSTOP);
     let began = runtime::clock::now();
     until(&client, "ks-2", "is marked down", is_down).await;
@@ -92,9 +93,10 @@ async fn a_frozen_primary_is_asked_before_another_one_is_elected() {
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // The others may know of it before it has proven to itself that it leads.
+    // Peers may report ks-1 as primary before ks-1 has confirmed its leadership.
     servers.logged(1, "to=primary of term").await;
-    // Whoever was elected asked before; it may have handed over since. Each line begins with its time.
+    // The election winner may have transferred leadership since, so merge both logs. Lines start
+    // with a timestamp, so sorting puts them in time order.
     let log = [servers.log(1), servers.log(2)].concat();
     let mut log: Vec<&str> = log.lines().collect();
     log.sort_unstable();
@@ -113,7 +115,7 @@ async fn a_frozen_primary_is_asked_before_another_one_is_elected() {
     servers.signal(0, Signal::SIGCONT);
 }
 
-/// Asks one key server after the other, from `first` on, until one admits the member.
+/// Tries each key server in turn, starting at index `first`, until the member is registered.
 async fn join(member: &mut Member, number: u8, servers: &[std::net::SocketAddr], first: usize) {
     let before = member.registrations;
     let name = format!("m-{number}.member.getvpn");
@@ -128,8 +130,8 @@ async fn join(member: &mut Member, number: u8, servers: &[std::net::SocketAddr],
     }
 }
 
-/// Waits until all members of the storm are listed as `holds` wants them. A key server may lag a moment behind the one that
-/// admitted the last of them.
+/// Waits until all members are listed and satisfy `predicate`. The queried key server may briefly
+/// lag behind the key server that registered the last member.
 async fn listed(client: &Client, holds: impl Fn(&MemberRow) -> bool) {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
@@ -237,7 +239,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     let made = fingerprint(&client).await.expect("a key");
     let request = SigningKeyRotationRequest::default();
 
-    // One whose certificate is of another authority, and who would trust ours.
+    // Create a client that trusts the key servers' CA but has a certificate from another CA.
     let elsewhere = tempfile::tempdir().expect("temporary directory");
     let mut files = Authority::new(elsewhere.path()).issue("stranger");
     files.trust = servers.home().join("tls/ca.pem");
@@ -246,7 +248,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     let stranger = Client::new(addresses, Arc::new(tls)).with_timeout(Duration::from_secs(5));
     match stranger.rotate_signing_key("voice", &request).await {
         Ok(_) => panic!("a stranger replaced the signing key"),
-        // The connection itself is refused, so there is no answer with a reason.
+        // The TLS handshake fails, so the client gets no HTTP error response.
         Err(error) => assert!(!matches!(error, ClientError::Refused { .. }), "{error}"),
     }
     assert_eq!(fingerprint(&client).await, Some(made.clone()));

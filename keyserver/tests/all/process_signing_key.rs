@@ -1,4 +1,5 @@
-//! The real program and the key that signs rekeys: one with another key is not admitted, and nothing half is left behind.
+//! Tests of the rekey signing key: a key server with a different key is rejected, and interrupted
+//! key changes are atomic.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,14 +13,15 @@ use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// A policy whose signing key is made in no time.
+/// Returns a policy that uses Ed25519, whose signing key is fast to generate.
 fn quick() -> GroupPolicy {
     let mut policy = policy("voice", 7);
     policy.rekey.signature = SignatureAlgorithm::Ed25519;
     policy
 }
 
-/// Key servers with the group `voice`; its signing key.
+/// Starts `count` key servers with the group `voice`, and returns them with the fingerprint of its
+/// signing key.
 async fn serving(count: usize) -> (Processes, String) {
     let mut servers = Processes::prepare(count);
     for index in 0..count {
@@ -43,7 +45,8 @@ fn signing_key(group: &GroupStatus) -> String {
         .clone()
 }
 
-/// Waits until three key servers have the same signing key and none that is to follow. Replicas may lag a moment behind.
+/// Waits until all three key servers have the same signing key and no pending key, and returns its
+/// fingerprint. Replicas may lag briefly.
 async fn the_one_key(servers: &Processes) -> String {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
@@ -83,7 +86,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
     for index in [0, 1] {
         let client = servers.client(&[index]);
         let words = format!("it signs rekeys of `voice` with {theirs}, this one with {ours}");
-        // The first time that it says who it is, it may still be reading which keys it has.
+        // The peer may send its first hello before it has loaded its signing keys, so poll.
         let status = shows(&client, "it is refused with both keys", |status| {
             let mut refused = status.refused_peers.iter();
             refused.any(|refused| refused.reason.contains(&words))
@@ -97,7 +100,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
             .logged(index, "refused a key server of another incarnation")
             .await;
     }
-    // The group goes on without it.
+    // The cluster keeps working without the rejected key server.
     let client = servers.client(&[0, 1]);
     client
         .rekey("voice", &RekeyRequest::default())
@@ -118,7 +121,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
 #[tokio::test]
 async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whole_key() {
     let (mut servers, old) = serving(3).await;
-    // A request of which half arrives.
+    // Send only half of an import request's body.
     let mut stream = servers.connect_as_administrator(0).await;
     let body = "{\"label\":\"half\",\"encryptedPem\":\"-----BEGIN ENCRYPTED PRIVATE KEY-----\\nMII";
     let head = format!(
@@ -129,7 +132,7 @@ async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whol
     stream.write_all(head.as_bytes()).await.expect("sent");
     stream.shutdown().await.expect("closed");
     let mut answer = String::new();
-    // It may close without an answer.
+    // The server may close the connection without a response.
     let _ = stream.read_to_string(&mut answer).await;
     assert!(!answer.starts_with("HTTP/1.1 200"), "{answer}");
 
@@ -140,14 +143,15 @@ async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whol
         let request = SigningKeyRotationRequest::default();
         let rotation =
             tokio::spawn(async move { at_primary.rotate_signing_key("voice", &request).await });
-        // Before, while and after it is committed.
+        // Vary the delay to kill the primary before, during and after the commit.
         tokio::time::sleep(Duration::from_millis(round * 8)).await;
         servers.end(primary, Signal::SIGKILL);
         let told = rotation.await.expect("no panic");
         println!("round {round}: the administrator was told {told:?}");
         servers.start(primary);
         servers.ready(primary).await;
-        // The next one may be known before it has applied what the one before it committed, and takes nothing in until then.
+        // Wait for a confirmed primary. A new leader accepts no changes until it has applied its
+        // predecessor's committed entries.
         servers.primary(&[0, 1, 2]).await;
         let key = the_one_key(&servers).await;
         if let Ok(new) = told {

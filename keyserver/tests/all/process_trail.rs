@@ -1,4 +1,4 @@
-//! Who asks the admin API for what: in the log, and limited to reading for some.
+//! Tests of the admin API's audit log and read-only access.
 
 use crate::support::member::Member;
 use crate::support::process::{Processes, serve_voice};
@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const MEMBER: &str = "FQDN:m-1.member.getvpn";
 
-/// The last line about a request that `path` ends.
+/// Returns the last audit log line for a request whose path ends with `path`.
 fn line<'a>(log: &'a str, path: &str) -> &'a str {
     let request = format!("{path}\"");
     let mut lines = log.lines().rev();
@@ -84,7 +84,7 @@ async fn the_log_says_who_asked_for_what_and_what_became_of_it() {
 #[tokio::test]
 async fn who_hangs_up_before_the_answer_is_in_the_log_all_the_same() {
     let mut servers = Processes::prepare(1);
-    // However little else is there.
+    // The audit log must be written even when the log level is `error`.
     servers.set_variable("GETVPN_LOG", "error");
     serve_voice(&mut servers).await;
     let mut stream = servers.connect_as_administrator(0).await;
@@ -93,7 +93,8 @@ async fn who_hangs_up_before_the_answer_is_in_the_log_all_the_same() {
         "POST {path} HTTP/1.1\r\nhost: ks\r\ncontent-type: application/json\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await.expect("sent");
-    // It asks for the rest: the request is under way. To make a key takes much longer than to see that nobody waits for it.
+    // `100 Continue` shows that the handler is running. Key generation takes much longer than
+    // detecting the disconnect that follows.
     let mut go_on = [0; 25];
     stream.read_exact(&mut go_on).await.expect("an answer");
     assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");

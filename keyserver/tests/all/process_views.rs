@@ -1,4 +1,4 @@
-//! What running key servers show of themselves and of each other.
+//! Tests of the status, logs and metrics that key servers report about themselves and their peers.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn spis(status: &GroupStatus) -> Vec<String> {
         .collect()
 }
 
-/// Asks again and again until `look` finds something.
+/// Polls `check` until it returns a value.
 async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
@@ -33,7 +33,7 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     }
 }
 
-/// Whether the primary reaches a key server, as it says itself.
+/// Returns whether the queried key server reports the peer `name` as reachable.
 async fn reached(client: &Client, name: &str) -> Option<bool> {
     let status = client.status().await.ok()?;
     let peer = status.peers.into_iter().find(|peer| peer.name == name)?;
@@ -85,7 +85,7 @@ async fn the_highest_priority_leads_after_each_of_twenty_cold_starts() {
 async fn of_equal_priorities_the_highest_address_leads_after_a_cold_start() {
     let mut cluster = Cluster::prepare(3, PATIENT);
     cluster.priorities = vec![100; 3];
-    // As text, the first one would be the highest.
+    // The first address would be the highest if the addresses were compared as strings.
     let addresses = [[10, 0, 0, 9], [10, 0, 0, 10], [10, 0, 0, 1]];
     cluster.ike_addresses = addresses.map(IpAddr::from).to_vec();
     for index in 0..3 {
@@ -118,7 +118,7 @@ async fn the_primary_shows_a_paused_key_server_as_gone_and_later_as_there() {
     .await;
 }
 
-/// Messages and octets, sent and received, that a key server counts of another one.
+/// Returns the counts of messages and bytes sent to and received from the peer `name`.
 async fn exchanged(client: &Client, name: &str) -> Option<[u64; 4]> {
     let status = client.status().await.ok()?;
     let peer = status.peers.into_iter().find(|peer| peer.name == name)?;
@@ -133,7 +133,8 @@ async fn exchanged(client: &Client, name: &str) -> Option<[u64; 4]> {
 #[tokio::test]
 async fn messages_to_and_from_each_key_server_are_counted() {
     let servers = Processes::prepare(3).all_ready().await;
-    // The primary speaks on connections it makes, and the others answer on them.
+    // Check both ends: the primary sends requests on its outgoing connections, and the replicas
+    // respond on them.
     for (index, other) in [(0, "ks-1"), (0, "ks-2"), (1, "ks-0"), (2, "ks-0")] {
         let client = servers.client(&[index]);
         let first = until("it is known", async || exchanged(&client, other).await).await;
@@ -166,7 +167,7 @@ async fn a_key_server_that_is_removed_takes_no_keys_along_and_makes_no_rekey() {
         .await
         .expect("accepted");
     let before = keyed(&client, "voice").await;
-    // Where the member registers they may come a moment later.
+    // The keys may reach the replica that the member registers with slightly later.
     keyed(&servers.client(&[1]), "voice").await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &KEY, 7, servers.ike(1));
@@ -200,7 +201,8 @@ async fn a_key_server_that_is_removed_takes_no_keys_along_and_makes_no_rekey() {
 async fn both_duties_of_a_key_server_are_counted_and_timed() {
     let servers = Processes::prepare(1).all_ready().await;
     let client = servers.client(&[0]);
-    // Who has not acknowledged ten seconds after the only attempt is silent.
+    // Without retransmissions, a member counts as silent if it has not acknowledged a rekey within
+    // ten seconds.
     let mut impatient = policy("voice", 7);
     impatient.rekey.retransmit_attempts = 0;
     client.put_group(&impatient).await.expect("accepted");
@@ -222,7 +224,7 @@ async fn both_duties_of_a_key_server_are_counted_and_timed() {
     refused
         .until("it is refused", |member| member.failure.is_some())
         .await;
-    // One that registers and is gone before the next rekey.
+    // This member registers and then disappears before the next rekey.
     let mut silent = Member::new().await;
     silent.register("m-3.member.getvpn", &KEY, 7, servers.ike(0));
     silent
@@ -237,11 +239,11 @@ async fn both_duties_of_a_key_server_are_counted_and_timed() {
         .until("it has the second rekey", |member| member.rekeys.len() == 2)
         .await;
     let lines = [
-        // Registrations: success and time, failure.
+        // Registration metrics: successes, their duration, and rejections.
         "getvpn_registration_seconds_count{result=\"granted\"} 2",
         "getvpn_registration_seconds_sum{result=\"granted\"} ",
         "getvpn_registration_rejected_total{reason=\"group_not_found\"} 1",
-        // Rekeys: success, failure, time of each acknowledgement.
+        // Rekey metrics: successes, failures, and acknowledgement latency.
         "getvpn_rekey_total{result=\"acknowledged\"} 1",
         "getvpn_rekey_total{result=\"silent_members\"} 1",
         "getvpn_rekey_acknowledgement_seconds_count 2",
@@ -276,7 +278,8 @@ async fn the_private_signing_key_is_readable_nowhere_on_disk() {
         .expect("exported");
     let key = keyserver::signing_key::import(&exported.encrypted_pem, &passphrase).expect("ours");
     let private: &[u8] = &key.private_key;
-    // Anywhere in the middle of the key, past what every key of its kind begins with.
+    // Search for bytes from the middle of the key, past the DER prefix that all keys of this type
+    // share.
     let part = &private[private.len() / 2..private.len() / 2 + 32];
     servers.end(0, Signal::SIGTERM);
     let mut files = vec![servers.home().to_owned()];

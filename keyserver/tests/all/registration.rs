@@ -1,4 +1,4 @@
-//! Members on real sockets against real key server processes.
+//! Tests of member registration against key server processes over real sockets.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -33,7 +33,8 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .until("it is registered", |member| member.registrations == 1)
         .await;
     assert_eq!(member.sender_ids.len(), 1);
-    // A replica answers from its own state, which may lag a moment behind the one that registered the member.
+    // A replica responds from its local state, which may briefly lag behind the key server that
+    // registered the member.
     let asked = runtime::clock::now();
     let rows = loop {
         let rows = client.members("voice").await.expect("members");
@@ -72,9 +73,9 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         "nobody registers again because of a fail-over"
     );
 
-    // It may need a moment to know the new primary, and refuses members until then.
+    // ks-1 rejects registrations until it learns of the new primary.
     servers.ready(1).await;
-    // A second start of the same member never gets a Sender-ID again.
+    // A restarted member must not get the same Sender-ID again.
     let mut again = Member::new().await;
     again.register("m-1.member.getvpn", &KEY, 7, servers.ike(1));
     again
@@ -86,7 +87,7 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
-    // In a network namespace of this thread, no other program has these ports.
+    // Move this thread to a new network namespace, where the well-known ports are free.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
     processes::run(std::process::Command::new("ip").args(["link", "set", "lo", "up"]))
         .expect("loopback");
@@ -138,8 +139,8 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    // Requests over the IKE SA go to the same port, too. It lives for ten idle seconds, so they come right after another
-    // registration.
+    // Requests on the IKE SA use the same port too. The SA expires after ten idle seconds, so
+    // register again just before leaving.
     for (number, (member, server)) in (1..).zip(&mut members) {
         member.register(&format!("m-{number}.member.getvpn"), &KEY, 7, *server);
         member
@@ -196,7 +197,7 @@ async fn a_wrong_key_and_an_unknown_group_are_refused_and_counted() {
         .until("it is refused", |member| member.failure.is_some())
         .await;
     assert_eq!(member.registrations, 0);
-    // It answers first and counts then.
+    // The key server responds before it updates the metrics, so poll.
     until("both are counted", || {
         let metrics = servers.get(0, "/metrics");
         let counted = |reason: &str| {

@@ -1,4 +1,4 @@
-//! Real key servers' consensus on loopback: three stores, three listeners, mutual TLS.
+//! Tests of Raft replication on loopback, with real stores, listeners and mutual TLS.
 
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ async fn a_single_key_server_forms_a_group_and_restarts_with_its_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
-    // With the times that hold where a configuration names no others.
+    // Measure the failover with the default Raft timing.
     within(Duration::from_secs(8), async || {
         let mut cluster = Cluster::start_with(3, Timing::default()).await;
         let first = cluster.primary().await;
@@ -50,7 +50,8 @@ async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
     fill(&cluster, replica, 0..20).await;
     cluster.converged(&commands(0..20)).await;
     cluster.kill(first).await;
-    // If the third key server wins the election, it hands over to the one with the higher priority.
+    // If the third key server wins the election, it transfers leadership to the higher-priority
+    // replica.
     let second = replica;
     let mut role = cluster.node(second).consensus.links.role.clone();
     let leads = role.wait_for(|role| matches!(role, Role::Primary { .. }));
@@ -90,7 +91,7 @@ async fn the_first_key_server_with_a_lost_volume_does_not_form_a_second_group() 
     let mut cluster = Cluster::start(3).await;
     cluster.primary().await;
     fill(&cluster, 0, 0..3).await;
-    // Two are enough to commit; the third may not have heard of the group before.
+    // A commit needs only two key servers, so wait until the third has joined too.
     cluster.converged(&commands(0..3)).await;
     let incarnation = cluster.node(1).consensus.links.store.identity().incarnation;
     cluster.kill(0).await;
@@ -122,7 +123,7 @@ async fn a_key_server_that_was_far_behind_gets_a_snapshot() {
     assert_eq!(expected.len(), 2500);
     cluster.restart(2).await;
     cluster.converged(&expected).await;
-    // The log alone cannot have brought it here. It takes the state over before it stores it.
+    // Catching up required a snapshot. The replica applies the snapshot before storing it, so poll.
     until("it has stored the snapshot", || {
         let snapshot = cluster.node(2).consensus.links.store.snapshot();
         snapshot.expect("readable").map(drop)
@@ -185,7 +186,7 @@ async fn a_fourth_key_server_learns_and_takes_the_vote_of_one_that_stays_away() 
         .expect("three voters");
     cluster.kill(lost).await;
     until("the learner votes", || {
-        // In between, while the change is under way, the old voter counts as well.
+        // During joint consensus the old voter is still listed, so also check the count.
         let voters = voters(&cluster);
         (voters.contains(&learner) && voters.len() == 3).then_some(())
     })
@@ -231,7 +232,8 @@ async fn an_orderly_end_hands_leadership_on_first() {
     node.consensus.shutdown().await;
     let second = cluster.primary().await;
     assert_ne!(first, second);
-    // Without a handover the others would first wait for the lease and an election timeout.
+    // Without a leadership transfer, the peers would wait for the leader lease and an election
+    // timeout.
     println!(
         "handover took {} ms",
         runtime::clock::now().duration_since(started).as_millis()
@@ -281,12 +283,12 @@ async fn a_client_of_another_authority_gets_no_answer() {
     cluster.primary().await;
     fill(&cluster, 0, 0..3).await;
     cluster.converged(&commands(0..3)).await;
-    // A key server that is not primary.
+    // Connect to a key server that is not the primary.
     let secondary = cluster.node(1);
     let before = secondary.refused.get();
     let directory = tempfile::tempdir().expect("temporary directory");
     let mut files = Authority::new(directory.path()).issue("intruder");
-    // The intruder would trust us; we must not trust it.
+    // Make the client trust the cluster's CA, so that only the server's verification can fail.
     files.trust = cluster.issue("unused").trust;
     let tls = Arc::new(runtime::tls::client(&files).expect("client credentials"));
     let store = open(&directory.path().join("store")).expect("opens");

@@ -1,4 +1,4 @@
-//! The store against openraft's conformance suite, and against what disks and people do to files.
+//! Tests of the store: openraft's conformance suite, restarts, and damaged or unexpected files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,7 +76,7 @@ async fn a_restart_finds_exactly_what_was_acknowledged() {
 #[tokio::test]
 async fn an_older_snapshot_does_not_take_the_place_of_a_newer_one() {
     let directory = tempfile::tempdir().expect("temporary directory");
-    // It has one at 5.
+    // The populated store has a snapshot at index 5.
     let store = filled(directory.path()).await;
     for index in [9, 7] {
         let meta = SnapshotMeta {

@@ -1,4 +1,4 @@
-//! Bit rot.
+//! Tests that the store detects bit flips in its file.
 
 use std::fs;
 
@@ -7,15 +7,16 @@ use keyserver::raft_types::Vote;
 use keyserver::storage::StorageError;
 use openraft::RaftLogReader;
 
-/// Flips bits all over the file. Each copy must open with exactly the stored contents (the bit was
-/// in a free page) or be refused; never open with less or something else.
+/// Flips bits throughout the file. Each damaged copy must either fail to open or, if the bit was in
+/// a free page, open with exactly the original contents.
 #[tokio::test]
 async fn a_flipped_bit_is_noticed_or_harmless() {
     let directory = tempfile::tempdir().expect("temporary directory");
     drop(filled(directory.path()).await);
     let file = directory.path().join("keyserver.redb");
     let good = fs::read(&file).expect("readable");
-    // The panics of the database library over damaged pages are expected and caught.
+    // Silence panic output on this thread. redb panics on damaged pages, and the store catches
+    // those panics.
     let (others, quiet) = (std::panic::take_hook(), std::thread::current().id());
     std::panic::set_hook(Box::new(move |panic| {
         if std::thread::current().id() != quiet {

@@ -1,4 +1,4 @@
-//! A full disk, on a small memory file system in a mount namespace of its own. Needs root.
+//! Tests the store on a full disk, using a small tmpfs in a private mount namespace. Requires root.
 
 use std::path::Path;
 

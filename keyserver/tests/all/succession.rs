@@ -1,4 +1,5 @@
-//! The highest priority leads, whoever was elected.
+//! Tests that leadership moves to the key server with the highest priority, regardless of which
+//! node wins the election.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use keyserver::raft::{Role, Timing};
 
 use crate::support::cluster::{Cluster, PATIENT, until};
 
-/// Short enough to lose many primaries, long enough for a busy machine.
+/// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
 const SHORT: Timing = Timing {
     heartbeat: Duration::from_millis(150),
     election_minimum: Duration::from_millis(1000),

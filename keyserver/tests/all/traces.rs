@@ -1,4 +1,4 @@
-//! What a collector of traces gets of a real key server.
+//! Tests of the OpenTelemetry traces that a key server process exports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ async fn registrations_and_rekeys_are_traced_with_their_parts_and_reasons() {
     }
 }
 
-/// Another address of `collector`, over TLS with these credentials.
+/// Starts a TLS proxy in front of `collector` with the given credentials, and returns its URL.
 async fn over_tls(collector: &Collector, files: &TlsFiles) -> String {
     let certificate = CertificateDer::from_pem_file(&files.certificate).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
@@ -115,7 +115,7 @@ async fn over_tls(collector: &Collector, files: &TlsFiles) -> String {
     format!("https://localhost:{port}")
 }
 
-// The collector is waited for with a thread.
+// Waiting for the collector blocks a thread, so the TLS proxy needs a multi-threaded runtime.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_collector_over_tls_is_trusted_by_the_file_of_authorities() {
     let directory = tempfile::tempdir().expect("temporary directory");
@@ -140,9 +140,9 @@ async fn a_collector_over_tls_is_trusted_by_the_file_of_authorities() {
 
 #[tokio::test]
 async fn a_collector_that_never_answers_does_not_delay_the_end() {
-    // A second for the traces, and what a key server takes anyway.
+    // Allow one second for flushing traces, plus the normal shutdown time.
     within(Duration::from_secs(4), async || {
-        // It takes connections, and nobody reads from them.
+        // This collector accepts connections but never reads from them.
         let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = silent.local_addr().expect("bound");
         let mut servers = Processes::prepare(1);

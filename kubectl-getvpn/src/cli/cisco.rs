@@ -1,10 +1,10 @@
-//! What people who know GET VPN on Cisco routers type, and what they type here.
+//! Maps Cisco IOS GET VPN commands to their `kubectl getvpn` equivalents.
 
-/// A command of a router, and ours.
+/// A Cisco IOS command and its getvpn equivalent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Equivalent {
     pub cisco: &'static str,
-    /// Here, with example arguments.
+    /// The getvpn command, with example arguments.
     pub here: &'static str,
     pub note: &'static str,
 }
@@ -13,7 +13,7 @@ const fn row(cisco: &'static str, here: &'static str, note: &'static str) -> Equ
     Equivalent { cisco, here, note }
 }
 
-/// Every command of the family, by what it is used for.
+/// Equivalents of the Cisco GET VPN commands, ordered by purpose.
 pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gdoi",

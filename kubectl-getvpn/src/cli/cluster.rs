@@ -1,4 +1,4 @@
-//! Commands on a cluster.
+//! Subcommands that operate on a Kubernetes cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::cluster::gateway_config::DIRECTORY;
 use crate::cluster::protection::Placement;
 use crate::cluster::reference;
 
-/// What a list is about.
+/// Arguments shared by the list commands.
 #[derive(Args, Debug)]
 pub struct Listing {
-    /// The group; all by default
+    /// Group name; all groups by default
     #[arg(value_parser = reference::group)]
     pub group: Option<String>,
     /// Watch for changes until interrupted
@@ -22,13 +22,13 @@ pub struct Listing {
     pub watch: bool,
 }
 
-/// The namespaces of `protect` and `unprotect`.
+/// Arguments shared by `protect` and `unprotect`.
 #[derive(Args, Debug)]
 pub struct Targets {
-    /// The word `namespace`
+    /// Resource type; must be `namespace`
     #[arg(value_parser = ["namespace", "namespaces", "ns"], hide_possible_values = true)]
     pub kind: String,
-    /// Names of namespaces
+    /// Namespace names
     #[arg(required = true, value_name = "NAMESPACE")]
     pub namespaces: Vec<String>,
     /// How long to wait for key servers and pods, such as 90s or 10m
@@ -41,13 +41,15 @@ pub struct Targets {
 pub struct Protect {
     #[command(flatten)]
     pub targets: Targets,
-    /// The group, which is created if it does not exist; by default `cluster` in the operator's namespace
+    /// Group to join, created if it does not exist; by default `cluster` in the operator's
+    /// namespace
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub group: Option<GroupName>,
-    /// Where the members run; by default on the nodes if node agents are installed
+    /// Member placement; by default on the nodes if node agents are installed
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
-    /// Seconds to watch encrypted traffic before unencrypted packets are dropped; sets `migration.holdSeconds` of the group
+    /// Seconds to observe encrypted traffic before unencrypted packets are dropped; sets the
+    /// group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
     /// Check the prerequisites, print the resources, and change nothing
@@ -55,38 +57,41 @@ pub struct Protect {
     pub dry_run: bool,
 }
 
-/// Commands on a cluster.
+/// Subcommands that operate on a Kubernetes cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Encrypt all traffic between the pods of some namespaces. Workloads restart if they get sidecars
+    /// Encrypt all traffic between the pods of the given namespaces. Workloads restart if they get
+    /// sidecars
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
     Protect(Protect),
-    /// Undo `protect` for some namespaces. Workloads restart if they have sidecars
+    /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
     #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
     Unprotect(Targets),
-    /// Show the wave and the step of each part of a group's migration, and what it waits for; exit code 3 after a failure
+    /// Show a group's migration progress: each part's wave, step and blockers; exit code 3 after a
+    /// failure
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
     Migration {
-        /// The group; optional if the namespace has or joins only one
+        /// Group name; optional if the namespace has or joins only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
-        /// Start the parts again that were rolled back
+        /// Retry the parts of the migration that were rolled back
         #[arg(long)]
         retry: bool,
     },
-    /// List the flows of the last hour that are not encrypted, with the reason
+    /// List unencrypted flows from the last hour, and why they were not encrypted
     #[command(
         after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"
     )]
     Exposure {
-        /// List only what `outsiders: Deny` cuts off, and print the exceptions that would allow it
+        /// List only the flows that `outsiders: Deny` would block, and print the exceptions that
+        /// would allow them
         #[arg(long)]
         if_strict: bool,
     },
-    /// Show everything about a group on one page: conditions, keys, key servers, members
+    /// Show an overview of a group: conditions, keys, key servers and members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
-        /// The group; optional if the namespace has or joins only one
+        /// Group name; optional if the namespace has or joins only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
     },
@@ -98,7 +103,8 @@ pub enum ClusterCommand {
     Groups {
         #[command(flatten)]
         listing: Listing,
-        /// With `-o json` or `-o yaml`, print an array of groups with all fields, like the other lists
+        /// With `-o json` or `-o yaml`, print an array of groups with all fields, like the other
+        /// lists
         #[arg(long)]
         array: bool,
     },
@@ -108,28 +114,29 @@ pub enum ClusterCommand {
     /// List registered members, as `show crypto gdoi ks members` does
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
-        /// The group; all by default
+        /// Group name; all groups by default
         #[arg(value_parser = reference::group)]
         group: Option<String>,
-        /// List who was evicted instead
+        /// List evicted members instead
         #[arg(long)]
         evicted: bool,
         /// Watch for changes until interrupted
         #[arg(short, long)]
         watch: bool,
     },
-    /// List traffic keys without the keys, as `show crypto gdoi ks policy` does
+    /// List traffic SAs without key material, as `show crypto gdoi ks policy` does
     #[command(visible_alias = "tek")]
     Sa(Listing),
-    /// Rekey a group now, as `crypto gdoi ks rekey` does; exit code 3 if no member confirms
+    /// Rekey a group now, as `crypto gdoi ks rekey` does; exit code 3 if no member acknowledges the
+    /// rekey
     #[command(
         after_help = "Examples:\n  kubectl getvpn rekey wan                the staged key becomes current now\n  kubectl getvpn rekey wan --replace      all keys are replaced, old ones are deleted"
     )]
     Rekey {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Replace the staged keys as well and delete all old ones, as `replace-now` does
+        /// Also replace the staged keys and delete all old keys, as Cisco's `replace-now` does
         #[arg(long)]
         replace: bool,
         /// Also create a new key encryption key
@@ -139,45 +146,51 @@ pub enum ClusterCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Evict a member: it gets no new keys and cannot register until it is admitted again; exit code 3 if no other member confirms
+    /// Evict a member: it gets no new keys and cannot register until it is admitted again; exit
+    /// code 3 if no other member acknowledges the rekey
     #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
     Evict {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Identity or registration ID, as `members -o wide` lists them; for one that is not registered its identity with the kind
+        /// Identity or registration ID, as listed by `members -o wide`. For an unregistered member,
+        /// give the identity with its type prefix
         member: String,
     },
     /// Let an evicted member register again
     #[command(after_help = "Example:\n  kubectl getvpn admit wan FQDN:web-0.shop.member.getvpn")]
     Admit {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Identity, as `members --evicted` lists it
+        /// Member identity, as listed by `members --evicted`
         member: String,
     },
-    /// Make a member, or every pod of a group, register again with all its groups, as `clear crypto gdoi` does on a router
+    /// Re-register a member, or every pod of a group, with all its groups, as `clear crypto gdoi`
+    /// does on a router
     #[command(
         after_help = "A member keeps its keys until it has new ones, and goes on with them when no key server answers.\n\nThe pods of a group register a few at a time; exit code 1 when one does not. Gateways and VMs are not reached.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          it forgets its keys first, and is closed until it is admitted\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
     )]
     Reregister {
-        /// Pod with a sidecar, also as `pod/NAME`; `deployment/NAME` and the like stand for one of their pods
+        /// Pod with a sidecar, as NAME or `pod/NAME`; a workload such as `deployment/NAME` selects
+        /// one of its pods
         #[arg(required_unless_present = "group", conflicts_with = "group")]
         pod: Option<String>,
-        /// Every pod of this group instead
+        /// Re-register every pod of this group instead of a single pod
         #[arg(long, value_parser = reference::group)]
         group: Option<String>,
         /// Show which pods would register again without changing anything
         #[arg(long)]
         dry_run: bool,
-        /// Forget keys and policy first: until a key server admits it, the member behaves as before its first registration
+        /// Discard keys and policy first. Until registration succeeds, the member behaves as it did
+        /// before its first registration
         #[arg(long, conflicts_with = "group")]
         fresh: bool,
     },
     /// Show what a member encrypts and with which keys, as `show crypto gdoi gm` does
     EncryptStatus {
-        /// Pod with a sidecar, also as `pod/NAME`; `deployment/NAME` and the like stand for one of their pods
+        /// Pod with a sidecar, as NAME or `pod/NAME`; a workload such as `deployment/NAME` selects
+        /// one of its pods
         pod: String,
     },
     /// Test whether members of a group reach each other, and whether their traffic is encrypted
@@ -185,16 +198,18 @@ pub enum ClusterCommand {
         after_help = "Sidecars ask by TCP, else UDP, else ICMP, at ports that the rules encrypt. Only an answer that comes encrypted counts,\nand a sidecar that asks watches its pod's interfaces for packets of question and answer unencrypted: exit code 3 when an\nanswer is missing or such a packet is seen. Other traffic of the members is shown and changes nothing. What passes members\nby, for example a mirror port, is not seen here.\n\nOne member of each namespace also connects to the TCP ports of the Services that lead only to members."
     )]
     ConnectivityTest {
-        /// The group; optional if the namespace has or joins only one
+        /// Group name; optional if the namespace has or joins only one group
         #[arg(value_parser = reference::group)]
         group: Option<String>,
-        /// Largest number of members to test, taken from each namespace in turn
+        /// Maximum number of members to test, chosen round-robin across namespaces
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=64))]
         members: u16,
     },
-    /// Find problems in a namespace and in those that share its groups, and suggest fixes; exit code 3 if there are any
+    /// Find problems in a namespace and in the namespaces that share its groups, and suggest fixes;
+    /// exit code 3 if there are problems
     Diagnose,
-    /// Print the NetworkPolicies that let encrypted packets through, one beside each that you have
+    /// Print a companion NetworkPolicy that allows encrypted packets for each existing
+    /// NetworkPolicy
     #[command(
         visible_alias = "netpol",
         after_help = "They are for the same pods as yours, as far as these are members, and allow UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
@@ -202,33 +217,34 @@ pub enum ClusterCommand {
     NetworkPolicies,
     /// Write a support bundle that contains no secrets
     Sysdump {
-        /// The file
+        /// Output file
         #[arg(short, long, default_value = "getvpn-sysdump.tar.gz")]
         file: PathBuf,
-        /// Namespace of the operator; by default it is searched for in all
+        /// Namespace of the operator; by default all namespaces are searched
         #[arg(long, value_name = "NAME")]
         operator_namespace: Option<String>,
     },
-    /// Show the end of the logs of a group's key servers, or of a member
+    /// Show the last log lines of a group's key servers, or of a member
     ///
-    /// The page "Events and messages" of the reference says what the code of a line means.
+    /// The reference page "Events and messages" explains the message codes.
     Logs {
-        /// The group, or a pod with a sidecar, also as `getvpngroup/NAME`, `pod/NAME` or `deployment/NAME`
+        /// Name of a group or of a pod with a sidecar, also as `getvpngroup/NAME`, `pod/NAME` or
+        /// `deployment/NAME`
         name: String,
-        /// Lines of each
+        /// Number of lines to show per pod
         #[arg(long, default_value_t = 40)]
         tail: i64,
     },
-    /// The key that signs the rekeys of a group
+    /// Manage the key that signs a group's rekeys
     #[command(subcommand)]
     Rsa(RsaCommand),
-    /// Members outside of pods
+    /// Configure members outside of pods (gateways and VMs)
     #[command(subcommand)]
     Member(MemberCommand),
 }
 
 impl ClusterCommand {
-    /// Whether the answer is a list, of which the names alone make sense.
+    /// Returns whether the command prints a list and therefore supports `-o name`.
     pub const fn lists(&self) -> bool {
         matches!(
             self,
@@ -237,38 +253,40 @@ impl ClusterCommand {
     }
 }
 
-/// Commands of `rsa`.
+/// Subcommands of `rsa`.
 #[derive(Debug, Subcommand)]
 pub enum RsaCommand {
-    /// Show label, algorithm and fingerprint
+    /// Show the signing key's label, algorithm and fingerprint
     Show {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
     },
-    /// Export it, encrypted under a passphrase that is asked for or read from standard input
+    /// Export the signing key, encrypted with a passphrase that is prompted for or read from
+    /// standard input
     #[command(after_help = "Example:\n  kubectl getvpn rsa export wan > wan-signing-key.pem")]
     Export {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
     },
-    /// Replace it: the present key signs until every member knows the new one, and is then deleted
+    /// Rotate the signing key. The old key is used until every member has the new key, and is then
+    /// deleted
     #[command(after_help = "Example:\n  kubectl getvpn rsa rotate wan")]
     Rotate {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
-        /// Label of the new key; without it the present label with the next number
+        /// Label of the new key; by default the current label with its number incremented
         #[arg(long)]
         label: Option<String>,
     },
-    /// Import an exported key from a file; the passphrase is asked for or read from standard input
+    /// Import a signing key from a file; the passphrase is prompted for or read from standard input
     #[command(
         after_help = "Example:\n  kubectl getvpn rsa import wan --file wan-signing-key.pem --label wan-2"
     )]
     Import {
-        /// The group
+        /// Group name
         #[arg(value_parser = reference::group)]
         group: String,
         /// PEM file of an encrypted PKCS#8 key
@@ -277,13 +295,13 @@ pub enum RsaCommand {
         /// Label of the key
         #[arg(long)]
         label: String,
-        /// Allow another key of the group to be replaced
+        /// Allow replacing an existing signing key of the group
         #[arg(long)]
         overwrite: bool,
     },
 }
 
-/// Commands of `member`.
+/// Subcommands of `member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// Write the configuration file of a gateway or VM for a GroupMember without a pod selector
@@ -291,19 +309,20 @@ pub enum MemberCommand {
         after_help = "Example:\n  kubectl getvpn member config branch-gateway > /etc/getvpn/gm.yaml"
     )]
     Config {
-        /// The GroupMember
+        /// GroupMember name
         #[arg(value_parser = reference::group_member)]
         name: String,
     },
-    /// Get or renew the certificate of a gateway or VM, on the machine itself; its private key never leaves it
+    /// Request or renew the certificate of a gateway or VM. Run this on that machine; the private
+    /// key never leaves it
     #[command(
         after_help = "Writes chain.pem and trust.pem, and makes member.key if there is none. Run it again, for example once a day, to\nrenew the certificate: a member that runs takes the new one by itself.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
     )]
     Certificate {
-        /// The GroupMember
+        /// GroupMember name
         #[arg(value_parser = reference::group_member)]
         name: String,
-        /// Where the member keeps its files
+        /// Directory for the member's key and certificates
         #[arg(long, default_value = DIRECTORY)]
         directory: PathBuf,
     },

@@ -1,26 +1,27 @@
-//! Completion of `kubectl getvpn`.
+//! Shell completion for `kubectl getvpn`.
 //!
-//! kubectl does not know the commands of its plugins. It runs `kubectl_complete-getvpn` with the words after `getvpn`, of
-//! which the last one is unfinished or empty, and reads what may stand there as programs with the library cobra write it:
-//! a line for each candidate, with a tab before its description, and a last line with a number for the shell.
+//! To complete a plugin's arguments, kubectl runs `kubectl_complete-getvpn` with the words after
+//! `getvpn`. The last word is incomplete or empty. kubectl expects output in Cobra's format: one
+//! line per candidate, with a tab before the description, and a final line with a numeric shell
+//! directive.
 
 use clap::builder::{PossibleValue, StyledStr};
 use clap::{Arg, ArgAction, Command, ValueEnum, ValueHint};
 use clap_complete::Shell;
 
-/// The program `kubectl_complete-getvpn`.
+/// Contents of the `kubectl_complete-getvpn` script.
 pub const PROGRAM: &str = "#!/bin/sh\n# kubectl runs this to complete `kubectl getvpn`.\nexec kubectl-getvpn completion kubectl -- \"$@\"\n";
 
-/// Numbers for the shell (`ShellCompDirective`): whether it may complete names of files by itself.
+/// Cobra `ShellCompDirective` values that enable or disable the shell's file name completion.
 const FILES: u8 = 0;
 const NO_FILES: u8 = 4;
 
-/// Who asks for candidates.
+/// The tool that completions are generated for.
 #[derive(Clone, Copy, Debug)]
 pub enum Completer {
-    /// kubectl, for `kubectl getvpn`.
+    /// kubectl, which completes `kubectl getvpn`.
     Kubectl,
-    /// A shell, for `kubectl-getvpn`.
+    /// A shell, which completes `kubectl-getvpn`.
     Shell(Shell),
 }
 
@@ -44,7 +45,7 @@ impl ValueEnum for Completer {
     }
 }
 
-/// Objects of the cluster whose names may stand somewhere.
+/// The kind of cluster object whose names can complete an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Objects {
     Groups,
@@ -56,23 +57,23 @@ pub enum Objects {
     Namespaces,
 }
 
-/// What may stand in the place of the last word.
+/// Completion candidates for the last word of a command line.
 #[derive(Debug)]
 pub struct Candidates {
-    /// A line for each that the program knows.
+    /// One output line per statically known candidate.
     lines: Vec<String>,
-    /// How the word begins.
+    /// The part of the word typed so far.
     begun: String,
-    /// Whether names of files may stand there.
+    /// Whether the shell should also complete file names.
     files: bool,
-    /// What the cluster has to be asked for.
+    /// The kind of object whose names must be fetched from the cluster, if any.
     pub objects: Option<Objects>,
-    /// Options before that word which have a value, by their long names: they say which cluster.
+    /// Long names and values of the preceding options, used to select the cluster.
     pub options: Vec<(String, String)>,
 }
 
 impl Candidates {
-    /// In the form that kubectl reads, together with the names that the cluster gave.
+    /// Formats the candidates for kubectl, adding the `names` fetched from the cluster.
     pub fn text(mut self, names: Vec<String>) -> String {
         self.lines.extend(names);
         self.lines.retain(|line| line.starts_with(&self.begun));
@@ -82,7 +83,7 @@ impl Candidates {
     }
 }
 
-/// Whose names the value of an argument is one of.
+/// Returns the kind of cluster object that `argument` names, if any.
 fn objects(command: &Command, argument: &Arg) -> Option<Objects> {
     match (argument.get_id().as_str(), command.get_name()) {
         ("group", _) => Some(Objects::Groups),
@@ -94,9 +95,9 @@ fn objects(command: &Command, argument: &Arg) -> Option<Objects> {
     }
 }
 
-/// Finds out what may stand in the place of the last word.
+/// Returns the completion candidates for the last of `words`.
 pub fn candidates(mut program: Command, words: &[String]) -> Candidates {
-    // Only then every command has the options that all share.
+    // Building propagates the global options to every subcommand.
     program.build();
     let (last, before) = words.split_last().unzip();
     let last = last.map_or("", String::as_str);
@@ -127,7 +128,7 @@ pub fn candidates(mut program: Command, words: &[String]) -> Candidates {
     let mut lines: Vec<String> = Vec::new();
     let (argument, begun) = match last.split_once('=') {
         _ if open.is_some() => (open, last),
-        // The shell puts the option in front of its value again.
+        // Complete only the value; the shell restores the `--option=` prefix.
         Some((name, value)) if name.starts_with('-') => (option(command, name), value),
         _ if last.starts_with('-') => {
             for option in command.get_arguments().filter(|it| !it.is_hide_set()) {
@@ -152,7 +153,7 @@ pub fn candidates(mut program: Command, words: &[String]) -> Candidates {
         lines,
         begun: begun.to_owned(),
         files: argument.is_some_and(|it| it.get_value_hint() == ValueHint::AnyPath),
-        // What is in a lab is in no cluster.
+        // Lab commands do not refer to cluster objects.
         objects: argument
             .and_then(|it| objects(command, it))
             .filter(|_| !in_lab),
@@ -167,7 +168,7 @@ fn line(candidate: &str, help: Option<&StyledStr>) -> String {
     }
 }
 
-/// The option with this name, if a value follows it.
+/// Returns the option called `name`, if it takes a value.
 fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     command.get_opts().find(|option| {
         let long = option.get_long().map(|long| format!("--{long}"));
@@ -176,7 +177,8 @@ fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     })
 }
 
-/// The argument in this place among those without a name; the last one may take all that are left.
+/// Returns the positional argument at `position`. A trailing variadic argument matches all
+/// remaining positions.
 fn positional(command: &Command, place: usize) -> Option<&Arg> {
     let mut arguments = command.get_positionals().enumerate();
     arguments

@@ -1,4 +1,4 @@
-//! Finds the pods, nodes and Service endpoints behind addresses.
+//! Resolves IP addresses to pods, nodes and Service endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ pub fn full_name(object: &impl ResourceExt) -> String {
     )
 }
 
-/// Returns the pod with this primary address. For a user who may not list all pods, it searches only the connection's namespace.
+/// Returns the pod with this primary address. Searches only the connection's namespace if the user
+/// may not list pods cluster-wide.
 pub async fn pod_at(connection: &Connection, address: IpAddr) -> Result<Option<Pod>, ClusterError> {
     let selector =
         ListParams::default().fields(&format!("status.podIP={address},spec.hostNetwork=false"));
@@ -34,7 +35,8 @@ pub async fn pod_at(connection: &Connection, address: IpAddr) -> Result<Option<P
     Ok(pods.into_iter().find(|pod| !has_ended(pod)))
 }
 
-/// Returns the pod or node that has an address, as far as the user may find out.
+/// Returns the name of the pod or node that owns `address`, if the user's permissions allow the
+/// lookup.
 async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
     if let Some(pod) = pod_at(connection, address).await.ok()? {
         return Some(format!("pod {}", full_name(&pod)));
@@ -47,7 +49,8 @@ async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
     Some(format!("node {}", node.name_any()))
 }
 
-/// Replaces each address that `message` quotes in backticks with the name of its pod, as far as the user may find out.
+/// Replaces each backtick-quoted address in `message` with its pod name, if the user's permissions
+/// allow the lookup.
 pub async fn with_names(connection: &Connection, message: &str) -> String {
     let mut parts = Vec::new();
     for part in message.split('`') {
@@ -60,7 +63,8 @@ pub async fn with_names(connection: &Connection, message: &str) -> String {
     parts.join("`")
 }
 
-/// Adds `sourceName` to the senders of dropped packets in the states of members.
+/// Adds `sourceName` to each `lastOffenders` entry (a sender of dropped packets) in the given
+/// member states.
 pub async fn name_offenders(connection: &Connection, states: impl IntoIterator<Item = &mut Value>) {
     fn list<'a>(
         object: &'a mut Value,
@@ -96,7 +100,7 @@ pub async fn services(connection: &Connection) -> Result<Vec<Candidate>, Cluster
     Ok(candidates(&services, &slices, &[], &[], &ALL_NETWORKS))
 }
 
-/// Returns the node of a pod, which determines the endpoints that it uses.
+/// Returns the location (node) of a pod, which determines the Service endpoints that the pod uses.
 pub fn place(pod: &Pod) -> Place {
     let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
     Place {

@@ -1,32 +1,32 @@
-//! The flags of every command on a cluster.
+//! Global flags of the cluster commands.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::table::Output;
 
-/// Which cluster and namespace, in kubectl's words.
+/// kubectl-compatible flags that select the cluster and namespace.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct ClusterArguments {
-    /// Kubeconfig; by default the files in KUBECONFIG, else ~/.kube/config
+    /// Kubeconfig file; by default the files in KUBECONFIG, or else ~/.kube/config
     #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::AnyPath)]
     pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context; the current one by default
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// Namespace; the context's by default
+    /// Namespace; by default the namespace of the kubeconfig context
     #[arg(short, long, global = true, value_name = "NAME")]
     pub namespace: Option<String>,
-    /// All namespaces, for lists
+    /// List objects across all namespaces
     #[arg(short = 'A', long, global = true)]
     pub all_namespaces: bool,
-    /// User to impersonate, also a service account as `system:serviceaccount:NAMESPACE:NAME`
+    /// User to impersonate, or a service account as `system:serviceaccount:NAMESPACE:NAME`
     #[arg(long = "as", global = true, value_name = "USER")]
     pub user: Option<String>,
-    /// Group of the user of `--as`; may be repeated
+    /// Group to impersonate, together with `--as`; may be repeated
     #[arg(long = "as-group", global = true, value_name = "GROUP")]
     pub user_groups: Vec<String>,
-    /// Time limit for answers of the API server, such as 10s or 2m; 0 for no limit. The default is 30s
+    /// Timeout for API server requests, such as 10s or 2m; 0 for no limit. The default is 30s
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub request_timeout: Option<Duration>,
     /// Output format
@@ -34,7 +34,8 @@ pub struct ClusterArguments {
     pub output: Output,
 }
 
-/// A time as kubectl takes it: seconds, or numbers with units such as `1m30s`. None at all stands for no limit.
+/// Parses a kubectl-style duration: plain seconds, or numbers with units such as `1m30s`. Zero
+/// means no limit.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
     // kube's parser panics on negative parts and on overflow.

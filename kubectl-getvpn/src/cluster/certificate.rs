@@ -1,7 +1,7 @@
-//! The certificate of a member outside of pods, asked for through the Kubernetes API.
+//! Requests the certificate of a gateway or VM through the Kubernetes CSR API.
 //!
-//! The private key is made here, in the directory where the member looks for it, and stays there. A renewal keeps it, so
-//! that key and certificate fit together at every moment.
+//! The private key is generated locally in the member's directory and never leaves it. Renewal
+//! reuses the key, so the key and the certificate always match.
 
 use std::fs;
 use std::io::Write;
@@ -24,13 +24,15 @@ use super::connection::Connection;
 use super::error::ClusterError;
 use crate::private_file;
 
-/// How long the operator may take, in seconds.
+/// Maximum time to wait for the operator to issue the certificate.
 const PATIENCE_SECONDS: u32 = 60;
-/// First line of a certificate in PEM.
+/// Header line of a PEM certificate.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// Puts certificate, key and trusted authorities of a GroupMember into `directory`; what the operator said of them.
-/// Errors: [`ClusterError::Certificate`] when the operator refuses or does not answer.
+/// Writes a GroupMember's certificate, private key and CA bundle to `directory`, and returns the
+/// operator's approval message.
+///
+/// Fails with [`ClusterError::Certificate`] if the operator denies the request or does not respond.
 pub async fn renew(
     connection: &Connection,
     member: &str,
@@ -47,13 +49,14 @@ pub async fn renew(
     let (certificate, message) = verdict(status.unwrap_or_default()).map_err(failed)?;
     let (chain, trust) = parts(&certificate)
         .ok_or_else(|| failed("the answer holds no certificate and authority".to_owned()))?;
-    // A member that runs looks at all three; with the authorities first it can use what it finds at any moment.
+    // A running member may reload these files at any time. Write the CA bundle first so that the
+    // files are always usable together.
     replace(&directory.join(GROUP_TRUST_FILE), trust)?;
     replace(&directory.join(CHAIN_FILE), chain)?;
     Ok(message)
 }
 
-/// The key in `path`, made if there is none.
+/// Loads the private key at `path`, or generates it if the file does not exist.
 fn key(path: &Path) -> Result<KeyPair, ClusterError> {
     let failed = |action| ClusterError::file(action, path);
     let unusable = |error: rcgen::Error| failed("use")(std::io::Error::other(error));
@@ -70,14 +73,14 @@ fn key(path: &Path) -> Result<KeyPair, ClusterError> {
     Ok(key)
 }
 
-/// A request (PKCS#10, PEM) for the one name that the member goes by.
+/// Builds a PEM-encoded PKCS#10 CSR with `identity` as its only subject alternative name.
 fn request(key: &KeyPair, identity: String) -> Result<String, rcgen::Error> {
     let mut parameters = CertificateParams::new(vec![identity])?;
     parameters.distinguished_name = DistinguishedName::new();
     parameters.serialize_request(key)?.pem()
 }
 
-/// Makes the request in the cluster and waits for its end.
+/// Creates a CertificateSigningRequest and waits for its final status. Returns `None` on timeout.
 async fn ask(
     connection: &Connection,
     member: &str,
@@ -120,7 +123,7 @@ fn has_ended(status: &CertificateSigningRequestStatus) -> bool {
     status.certificate.is_some() || refusal(status).is_some()
 }
 
-/// Why there is no certificate.
+/// Returns the reason and message of the CSR's `Denied` or `Failed` condition, if any.
 fn refusal(status: &CertificateSigningRequestStatus) -> Option<String> {
     let mut conditions = status.conditions.iter().flatten();
     let refusal =
@@ -130,7 +133,7 @@ fn refusal(status: &CertificateSigningRequestStatus) -> Option<String> {
     Some(words.join(": "))
 }
 
-/// The certificates of an answer, and what was said of them.
+/// Returns the issued certificates and the approval message, or the reason why issuance failed.
 fn verdict(status: CertificateSigningRequestStatus) -> Result<(String, String), String> {
     if let Some(refusal) = refusal(&status) {
         return Err(refusal);
@@ -147,14 +150,15 @@ fn verdict(status: CertificateSigningRequestStatus) -> Result<(String, String), 
     Ok((certificate, message.unwrap_or_default()))
 }
 
-/// The member's certificate with intermediate ones, and the authority of the key servers, which is the last.
+/// Splits a PEM bundle into the member's certificate chain and the key servers' CA certificate,
+/// which comes last.
 fn parts(certificates: &str) -> Option<(&str, &str)> {
     let last = certificates.rfind(BEGIN)?;
     let (chain, trust) = certificates.split_at_checked(last)?;
     chain.contains(BEGIN).then_some((chain, trust))
 }
 
-/// Replaces a file as a whole: a member that runs reads it at any time.
+/// Replaces a file atomically, because a running member may read it at any time.
 fn replace(path: &Path, text: &str) -> Result<(), ClusterError> {
     let new = path.with_extension("new");
     fs::write(&new, text)

@@ -1,4 +1,4 @@
-//! The way to a cluster, and which namespaces a command is about.
+//! Kubernetes client setup and the namespace scope of a command.
 
 use std::ffi::OsStr;
 use std::fmt::Debug;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::arguments::ClusterArguments;
 use super::error::{ClusterError, is_forbidden};
 
-/// A kind whose objects are in namespaces.
+/// A namespaced Kubernetes resource type.
 pub trait Kind:
     Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
 {
@@ -28,20 +28,20 @@ impl<K> Kind for K where
 {
 }
 
-/// A client with the namespace that a command is about.
+/// A Kubernetes client and the namespace that a command operates on.
 #[derive(Clone)]
 pub struct Connection {
     pub client: Client,
-    /// Where the API server is.
+    /// URL of the API server.
     pub server: String,
-    /// The namespace of everything that is named.
+    /// Namespace in which object names are resolved.
     pub namespace: String,
-    /// Whether lists go over all namespaces.
+    /// Whether list requests cover all namespaces.
     pub all_namespaces: bool,
 }
 
 impl Connection {
-    /// Reads the kubeconfig as kubectl does.
+    /// Creates a client, loading the kubeconfig the same way as kubectl.
     pub async fn open(choice: &ClusterArguments) -> Result<Self, ClusterError> {
         if choice.user.is_none() && !choice.user_groups.is_empty() {
             let message = "--as-group needs --as, the user who is in these groups";
@@ -55,7 +55,7 @@ impl Connection {
             Some(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options)
                 .await
                 .map_err(|error| no_cluster(&error))?,
-            // In a pod there is a service account instead.
+            // Without a kubeconfig, fall back to the in-cluster service account.
             None => Config::incluster().map_err(|_| {
                 ClusterError::NoCluster("there is no kubeconfig file here".to_owned())
             })?,
@@ -80,12 +80,13 @@ impl Connection {
         })
     }
 
-    /// Objects of the namespace.
+    /// Returns an API handle for the connection's namespace.
     pub fn named<K: Kind>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// Objects of the namespace, or of all.
+    /// Returns an API handle for listing: cluster-wide with `--all-namespaces`, otherwise
+    /// namespaced.
     pub fn listed<K: Kind>(&self) -> Api<K> {
         if self.all_namespaces {
             Api::all(self.client.clone())
@@ -94,7 +95,8 @@ impl Connection {
         }
     }
 
-    /// The objects that [`Self::listed`] reaches, with these labels if any are named. `doing` is for the message of an error.
+    /// Lists objects through [`Self::list_api`] with an optional label selector. `operation`
+    /// describes the request in error messages.
     pub async fn list<K: Kind>(
         &self,
         labels: Option<&str>,
@@ -106,7 +108,8 @@ impl Connection {
         Ok(listed.map_err(ClusterError::api(doing))?.items)
     }
 
-    /// Lists the objects of all namespaces, or only those of this one if the user may not see more.
+    /// Lists objects in all namespaces, falling back to the connection's namespace if that is
+    /// forbidden.
     pub async fn list_visible<K: Kind>(
         &self,
         parameters: &ListParams,
@@ -119,7 +122,7 @@ impl Connection {
         Ok(listed.map_err(ClusterError::api(doing))?.items)
     }
 
-    /// The same connection for another namespace.
+    /// Returns a copy of this connection scoped to `namespace`.
     pub fn within(&self, namespace: &str) -> Self {
         Self {
             namespace: namespace.to_owned(),
@@ -128,12 +131,12 @@ impl Connection {
         }
     }
 
-    /// The same connection for its own namespace alone.
+    /// Returns a copy of this connection that ignores `--all-namespaces`.
     pub fn here(&self) -> Self {
         self.within(&self.namespace)
     }
 
-    /// The same connection for all namespaces.
+    /// Returns a copy of this connection that lists across all namespaces.
     pub fn everywhere(&self) -> Self {
         Self {
             all_namespaces: true,
@@ -146,8 +149,8 @@ fn no_cluster(error: &dyn std::error::Error) -> ClusterError {
     ClusterError::NoCluster(runtime::causes(error))
 }
 
-/// The kubeconfig that a choice means; `None` when there is none. As for kubectl, a file that `KUBECONFIG` lists need not be
-/// there, but one that is named by an option must.
+/// Loads the kubeconfig selected by `args`, or returns `None` if there is none. As in kubectl,
+/// files listed in `KUBECONFIG` may be missing, but a `--kubeconfig` file must exist.
 fn kubeconfig(choice: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
     if let Some(path) = &choice.kubeconfig {
         let read = Kubeconfig::read_from(path);
@@ -170,7 +173,8 @@ fn kubeconfig(choice: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterEr
     }
 }
 
-/// The files of a list that are there, as one; `None` when none is.
+/// Merges the kubeconfig files in `paths`, skipping missing files. Returns `None` if all are
+/// missing.
 fn merged(listed: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigError> {
     std::env::split_paths(listed)
         .filter(|path| path.exists())
@@ -180,7 +184,7 @@ fn merged(listed: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigError> {
         })
 }
 
-/// Merges `patch` into an object, unless the object is gone.
+/// Applies a JSON merge patch to an object. A missing object is not an error.
 pub async fn merge<K>(
     api: &Api<K>,
     name: &str,

@@ -1,8 +1,9 @@
-//! Do members reach each other, and only encrypted?
+//! Tests that members can reach each other and that their traffic is encrypted.
 //!
-//! Every member asks every other one from the sidecar's own network, by something that the group's rules encrypt. Only the
-//! answer counts, and only if it came by the data path: it shows that the other end encrypts, whatever else the two send.
-//! That nothing of question and answer went unencrypted is what the sidecars' kernels count meanwhile.
+//! Each member probes every other member from its sidecar, using a flow that the group's rules
+//! encrypt. A probe succeeds only if the response arrives through the ESP data path. This shows
+//! that the peer encrypts, regardless of other traffic between the two members. Meanwhile, kernel
+//! counters in the pods record any probe or response packet sent in plaintext.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,41 +19,42 @@ use super::connection::Connection;
 use super::error::ClusterError;
 use super::member;
 
-/// Protocol numbers.
+/// IP protocol numbers.
 pub(super) const TCP: u8 = 6;
 
 pub(super) const UDP: u8 = 17;
 
-/// A member that takes part in a test.
+/// A member included in a connectivity test.
 #[derive(Clone, Debug)]
 pub struct Participant {
     pub pod: String,
     pub namespace: String,
     pub place: Place,
     pub address: IpAddr,
-    /// What it leaves unencrypted by itself, whatever the group's rules say.
+    /// Flows that this member leaves unencrypted regardless of the group's rules.
     pub bypass: Vec<Exception>,
-    /// Whether it encrypts what it sends, as its GroupMember says.
+    /// The GroupMember's `direction`, which determines whether outbound traffic is encrypted.
     pub direction: MemberDirection,
 }
 
-/// One direction between two members.
+/// The result of probing one member from another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Probe {
     pub from: String,
     pub to: String,
-    /// By what; absent when the group protects nothing between the two.
+    /// Protocol and ports of the probe; `None` if the group protects no traffic between the two
+    /// members.
     pub by: Option<String>,
-    /// Whether an encrypted answer came; absent when nothing was asked.
+    /// Whether an encrypted response arrived; `None` if no probe was sent.
     pub answered: Option<bool>,
-    /// Packets of question and answer that went unencrypted; absent when that is not known.
+    /// Number of unencrypted probe and response packets; `None` if unknown.
     pub in_clear: Option<u64>,
-    /// Why there was no answer.
+    /// The reason why no response arrived.
     pub error: Option<String>,
 }
 
-/// What a sidecar says became of its question (`gm-sidecar reach --watch`).
+/// The probe result printed by `gm-sidecar reach --watch`.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 struct Outcome {
     error: Option<String>,
@@ -60,7 +62,8 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Of two that ask each other by datagrams. The first one's answer counts; an unencrypted packet may be seen by both.
+    /// Merges the results from both ends of a UDP probe. Success depends only on `self`. Takes the
+    /// larger plaintext count, because both ends may see the same packet.
     fn beside(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
@@ -71,23 +74,23 @@ impl Outcome {
     }
 }
 
-/// What the counters of one member tell of the time of the test.
+/// The change in one member's packet counters during the test.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Difference {
     pub pod: String,
     pub encrypted: u64,
     pub decrypted: u64,
-    /// Packets its data path dropped, by reason.
+    /// Packets dropped by the member's data path, by reason.
     pub dropped: BTreeMap<String, u64>,
-    /// Unencrypted packets of protected flows that its kernel dropped.
+    /// Unencrypted packets of protected flows dropped by the member's firewall.
     pub clear_dropped: u64,
 }
 
-/// Differences of counters between two states of a member.
+/// Computes the counter increases between two status snapshots of a member.
 pub fn difference(pod: &str, before: &Value, after: &Value) -> Difference {
     let count = |value: &Value| value.as_u64().unwrap_or(0);
-    // The counters in one object that have grown, and by how much.
+    // Returns the nonzero increases of the counters under a JSON pointer.
     let grown = |pointer: &str| -> BTreeMap<String, u64> {
         let earlier = before.pointer(pointer).unwrap_or(&Value::Null);
         let now = after.pointer(pointer).and_then(Value::as_object);
@@ -113,18 +116,19 @@ pub fn difference(pod: &str, before: &Value, after: &Value) -> Difference {
     }
 }
 
-/// Whether everything that was asked was answered, encrypted, and nothing of it went unencrypted.
+/// Returns whether every probe that was sent got an encrypted response and no plaintext was seen.
 pub fn passed(probes: &[Probe]) -> bool {
     let answered = probes.iter().all(|probe| probe.answered != Some(false));
     answered && in_clear(probes) == 0
 }
 
-/// Packets of all questions and answers that went unencrypted.
+/// Returns the total number of unencrypted probe and response packets.
 pub fn in_clear(probes: &[Probe]) -> u64 {
     probes.iter().filter_map(|probe| probe.in_clear).sum()
 }
 
-/// Asks from one member to another by `flow`, or by TCP to a Service, and waits for the answer.
+/// Sends a probe matching `flow` to another member, or over TCP to a Service, and waits for the
+/// response.
 pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<Flow>) -> Probe {
     let mut probe = Probe {
         from: from.to_owned(),
@@ -139,7 +143,8 @@ pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<F
     };
     let asked = ask(connection, from, flow);
     let outcome = if flow.protocol == UDP {
-        // No kernel answers a datagram by another one, so that both ends have to ask at the same time.
+        // The kernel does not reply to UDP with UDP, so both ends must send probes at the same
+        // time.
         let (outcome, other) = tokio::join!(asked, ask(connection, to, flow.back()));
         outcome.beside(other)
     } else {
@@ -183,7 +188,7 @@ async fn ask(connection: &Connection, pod: &str, flow: Flow) -> Outcome {
     })
 }
 
-/// Says what it means when a sidecar does not understand the question.
+/// Replaces a sidecar's command-line usage error with a hint that the sidecar is outdated.
 fn explained(error: ClusterError) -> ClusterError {
     let unknown = ["unexpected argument", "unrecognized subcommand"];
     match error {
@@ -198,7 +203,7 @@ fn explained(error: ClusterError) -> ClusterError {
     }
 }
 
-/// The protocol as `gm-sidecar reach` names it.
+/// Returns the `--protocol` value for `gm-sidecar reach`.
 fn word(flow: Flow) -> &'static str {
     match flow.protocol {
         TCP => "tcp",
@@ -207,7 +212,7 @@ fn word(flow: Flow) -> &'static str {
     }
 }
 
-/// A flow for people.
+/// Formats a flow's protocol and ports for display.
 fn described(flow: Flow) -> String {
     let protocol = word(flow).to_uppercase();
     match flow.ports {

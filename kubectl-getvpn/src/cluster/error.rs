@@ -1,51 +1,51 @@
-//! What can go wrong on a cluster, by cause, and the exit code of each.
+//! Errors of cluster commands and their exit codes.
 
 use std::path::{Path, PathBuf};
 
 use crds::admin::client::ClientError;
 
-/// Why a command did not succeed.
+/// An error from a cluster command.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The command line is wrong, or names what does not exist.
+    /// The command line is invalid or names an object that does not exist.
     #[error("{0}")]
     Usage(String),
-    /// There is no way to the cluster.
+    /// No usable cluster configuration was found.
     #[error(
         "no cluster: {0}; set KUBECONFIG, or name a file with --kubeconfig or a context with --context"
     )]
     NoCluster(String),
-    /// The API server refused or did not answer.
+    /// A request to the API server failed.
     #[error("cannot {doing}: {}", words(.source))]
     Api {
         doing: String,
         source: Box<kube::Error>,
     },
-    /// Nothing came back from the API server.
+    /// The API server could not be reached.
     #[error("{error}; the API server of this context is {server}")]
     NoAnswer {
         server: String,
-        /// What was tried, and what happened.
+        /// The error of the failed request.
         error: Box<Self>,
     },
-    /// A Secret lacks what it should hold.
+    /// A Secret has missing or invalid credentials.
     #[error("Secret {name}: {message}")]
     Credentials { name: String, message: String },
-    /// No key server did what was asked.
+    /// No key server completed the request.
     #[error("key servers of {group}: {message}")]
     KeyServers {
         /// Namespace and name of the group.
         group: String,
         message: String,
     },
-    /// A sidecar did not answer as expected.
+    /// A sidecar did not respond as expected.
     #[error("member {pod}: {message}")]
     Member {
         /// Namespace and name of the pod.
         pod: String,
         message: String,
     },
-    /// A member outside of pods gets no certificate.
+    /// The certificate for a gateway or VM could not be issued.
     #[error("certificate of {member}: {message}")]
     Certificate {
         /// Namespace and name of the GroupMember.
@@ -61,7 +61,7 @@ pub enum ClusterError {
     },
 }
 
-/// What the API server says, or why it says nothing.
+/// Returns the API server's error message, or the cause chain of a transport error.
 pub(crate) fn words(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => crds::answer::words(status),
@@ -70,13 +70,13 @@ pub(crate) fn words(error: &kube::Error) -> String {
     }
 }
 
-/// Whether the API server refuses for lack of a permission.
+/// Returns whether the API server responded with 403 Forbidden.
 pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 403)
 }
 
 impl ClusterError {
-    /// The process exit code: 1 error, 2 usage or environment.
+    /// Returns the process exit code: 2 for usage or environment errors, otherwise 1.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) | Self::NoCluster(_) => 2,
@@ -84,12 +84,12 @@ impl ClusterError {
         }
     }
 
-    /// Whether the caller lacks a right.
+    /// Returns whether the API server denied the request for lack of permission.
     pub fn is_forbidden(&self) -> bool {
         matches!(self, Self::Api { source, .. } if is_forbidden(source))
     }
 
-    /// Names the API server where the error is that it was not reached.
+    /// Adds the API server's URL to a transport error. Other errors are returned unchanged.
     pub fn from_server(self, server: &str) -> Self {
         match self {
             Self::Api { ref source, .. } if matches!(**source, kube::Error::Service(_)) => {
@@ -102,7 +102,7 @@ impl ClusterError {
         }
     }
 
-    /// Wraps an answer of the API server with what was tried.
+    /// Returns a closure that wraps a Kubernetes error with the failed operation.
     pub(crate) fn api(doing: impl Into<String>) -> impl FnOnce(kube::Error) -> Self {
         let doing = doing.into();
         move |source| Self::Api {
@@ -111,7 +111,7 @@ impl ClusterError {
         }
     }
 
-    /// Wraps a file error with what was tried on which file.
+    /// Returns a closure that wraps an I/O error with the failed action and the path.
     pub(crate) fn file(
         action: &'static str,
         path: impl AsRef<Path>,
@@ -123,7 +123,7 @@ impl ClusterError {
         }
     }
 
-    /// An answer of a key server with all its causes.
+    /// Wraps an error from the key server admin API, including its cause chain.
     pub(crate) fn key_servers(group: &str, error: &ClientError) -> Self {
         Self::KeyServers {
             group: group.to_owned(),

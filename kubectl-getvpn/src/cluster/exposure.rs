@@ -1,4 +1,5 @@
-//! Names the peers of unencrypted flows, and writes the exceptions that would allow them.
+//! Resolves the peers of unencrypted flows to names, and generates the bypass entries that would
+//! allow those flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::addresses::full_name;
 
-/// The labels that identify a workload. They stay the same in a rollout.
+/// Label keys that identify a workload and do not change during a rollout.
 const IDENTIFYING: [&str; 8] = [
     "app.kubernetes.io/name",
     "app.kubernetes.io/instance",
@@ -30,19 +31,19 @@ const IDENTIFYING: [&str; 8] = [
     "run",
 ];
 
-/// The other end of a flow.
+/// The remote end of a flow.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Peer {
     name: String,
-    /// The namespace and the identifying labels of a pod that has any.
+    /// The peer's namespace and workload labels, if the peer is a pod with such labels.
     selector: Option<(String, Labels)>,
 }
 
-/// The owners of addresses.
+/// An index from IP address to the pod, Service or node that owns it.
 #[derive(Default)]
 pub struct Peers(BTreeMap<IpAddr, Peer>);
 
-/// The flows between two workloads to one port.
+/// Aggregated flows between two workloads on one port.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Row {
@@ -103,7 +104,7 @@ impl Peers {
         Self(peers)
     }
 
-    /// Merges the flows whose peers belong to one workload.
+    /// Aggregates flows into rows, merging peers that belong to the same workload.
     pub fn rows(&self, flows: &[ExposedFlow]) -> Vec<Row> {
         let mut rows = BTreeMap::new();
         for (flow, address) in flows
@@ -148,7 +149,7 @@ impl Peers {
 }
 
 impl Row {
-    /// Returns whether `outsiders: Deny` refuses the flows.
+    /// Returns whether `outsiders: Deny` would block these flows.
     pub fn is_cut_off_if_strict(&self) -> bool {
         self.direction == FlowDirection::Inbound
             && matches!(
@@ -157,7 +158,8 @@ impl Row {
             )
     }
 
-    /// Returns the name of the protocol, if resources can name its ports.
+    /// Returns the protocol name for TCP and UDP, the protocols for which resources can specify
+    /// ports.
     pub fn protocol(&self) -> Option<&'static str> {
         match self.protocol_number {
             6 => Some("TCP"),

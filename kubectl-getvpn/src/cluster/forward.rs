@@ -1,4 +1,4 @@
-//! A port of a pod on the loopback address, through the API server.
+//! Port forwarding from the loopback address to a pod, through the API server.
 
 use std::net::SocketAddr;
 
@@ -9,16 +9,17 @@ use tokio::task::JoinSet;
 
 use super::error::ClusterError;
 
-/// Connections that are handed on until this is dropped.
+/// A port forward that runs until it is dropped.
 pub struct Forward {
-    /// Where to connect to.
+    /// Local address to connect to.
     pub address: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
-/// Hands connections on to a port of a pod. Only what speaks mutual TLS is forwarded so: the loopback address is open to
-/// every user of this machine.
-/// Fails when no local port is free.
+/// Forwards a local port to a pod's port. Fails if no local port is free.
+///
+/// Use this only for endpoints that require mutual TLS, because every local user can connect to the
+/// loopback address.
 pub async fn forward(pods: Api<Pod>, pod: &str, port: u16) -> Result<Forward, ClusterError> {
     let local = ClusterError::file("listen on", "127.0.0.1:0");
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(&local)?;
@@ -30,7 +31,7 @@ pub async fn forward(pods: Api<Pod>, pod: &str, port: u16) -> Result<Forward, Cl
         while let Ok((mut near, _)) = listener.accept().await {
             let (pods, pod) = (pods.clone(), pod.clone());
             connections.spawn(async move {
-                // A failure shows as a connection that ends; whoever connected reports it.
+                // On failure, close the local connection. The client reports the error.
                 let Ok(mut forwarder) = pods.portforward(&pod, &[port]).await else {
                     return;
                 };

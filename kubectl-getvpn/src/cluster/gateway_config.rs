@@ -1,4 +1,4 @@
-//! The configuration file of a member outside of pods: a gateway or a VM.
+//! Generates the configuration file for a gateway or VM member.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -12,12 +12,12 @@ use operator_core::flow::ValueError;
 use operator_core::member::{Surroundings, presets, service_port};
 use operator_core::member_configuration::{self, Local};
 
-/// Where such a member keeps its files.
+/// Directory for the configuration and credentials of a gateway or VM.
 pub const DIRECTORY: &str = "/etc/getvpn";
 const CONTROL_SOCKET: &str = "/run/getvpn/control.sock";
 
-/// Addresses at which the key servers can be reached from outside. A load balancer has none at first, and some have only
-/// a name.
+/// Returns the load balancer and external IPs of the key server Service. A load balancer may have
+/// no IP yet, or only a host name.
 pub fn outer_addresses(service: &Service) -> Vec<String> {
     let status = service.status.as_ref();
     let ingress = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
@@ -26,8 +26,7 @@ pub fn outer_addresses(service: &Service) -> Vec<String> {
     balanced.chain(external.unwrap_or_default()).collect()
 }
 
-/// Addresses at which the key servers can be reached from outside, with their port for registrations; else the cluster
-/// address.
+/// Returns the key servers' external IPs with the registration port. Falls back to the cluster IP.
 pub fn addresses(service: &Service) -> Vec<SocketAddr> {
     let spec = service.spec.as_ref();
     let port = spec
@@ -49,8 +48,9 @@ pub fn addresses(service: &Service) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// The file that `gm-sidecar --config` reads. `key_servers` are [`addresses`].
-/// Errors: A value of a resource that admission would have refused.
+/// Builds the configuration for `gm-sidecar --config`. `key_servers` comes from
+/// [`key_server_addresses`]. Fails on a resource value that admission validation would have
+/// rejected.
 pub fn configuration(
     member: &GroupMember,
     group: &GetVpnGroup,
@@ -79,7 +79,7 @@ pub fn configuration(
         key_server_identities: vec![member_configuration::key_server_identity(host, namespace)],
         authentication,
         clear: transit.clone(),
-        // Nobody would follow them on the machine: see `left_out`.
+        // Nothing on a gateway or VM would keep these addresses up to date; see `omitted_settings`.
         others: None,
         rekey_sources: None,
     };
@@ -92,7 +92,8 @@ pub fn configuration(
     })
 }
 
-/// Registrations of others, which a gateway lets pass before its own and after.
+/// Returns the flows that let other members' registrations pass through a gateway, both before and
+/// after the gateway registers.
 fn transit(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     let surroundings = Surroundings {
         key_servers: key_servers.to_vec(),
@@ -101,8 +102,8 @@ fn transit(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     presets(member, &surroundings)
 }
 
-/// What the group needs and the file lacks, one sentence each: addresses that change with pods, which nobody would follow on
-/// the machine.
+/// Returns one hint per setting that the group needs but the generated file omits. These settings
+/// list addresses that change with pods, and nothing on a gateway or VM would update them.
 pub fn left_out(group: &GetVpnGroup) -> Vec<&'static str> {
     let copies = group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
     let sources = group.spec.rekey.is_source_specific();
@@ -177,7 +178,7 @@ mod tests {
         assert_eq!(named(&copies), [true, false]);
     }
 
-    /// The file of a GroupMember with this spec.
+    /// Returns the generated configuration for a GroupMember with this spec.
     fn file_of(spec: &Value) -> Value {
         let object = |kind: &str, spec: &Value| json!({"apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "metadata": {"name": "edge", "namespace": "wan"}, "spec": spec});
         let group: GetVpnGroup = serde_json::from_value(object(

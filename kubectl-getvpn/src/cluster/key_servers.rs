@@ -1,4 +1,4 @@
-//! The key servers of a group, asked by their admin API.
+//! Admin API client for a group's key servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use super::error::{ClusterError, is_forbidden};
 use super::forward::{Forward, forward};
 use super::member;
 
-/// How long connection and handshake may take, each: the way leads through the API server.
+/// Timeout for the TCP connect and, separately, the TLS handshake. Allows for tunnelling through
+/// the API server.
 const CONNECT: Duration = Duration::from_secs(5);
 
 struct Peer {
@@ -30,15 +31,16 @@ struct Peer {
     _forward: Forward,
 }
 
-/// The key servers of a group that run, the primary first as far as the group's status tells.
+/// Admin clients for a group's running key servers. The primary named in the group's status comes
+/// first.
 pub struct KeyServers {
     group: String,
     peers: Vec<Peer>,
 }
 
 impl KeyServers {
-    /// Forwards a port of each.
-    /// Fails when none runs, or the group's administrator certificate cannot be read.
+    /// Sets up a port forward to each running key server. Fails if none is running or the client
+    /// certificate cannot be read.
     pub async fn of(connection: &Connection, group: &GetVpnGroup) -> Result<Self, ClusterError> {
         let own = group.name_any();
         own_key_servers(group)?;
@@ -81,7 +83,7 @@ impl KeyServers {
         Ok(Self { group: own, peers })
     }
 
-    /// What each says of itself: its name, and its status or why there is none.
+    /// Queries all key servers and returns each server's name with its status or error.
     pub async fn statuses(&self) -> Vec<(String, Result<ServerStatus, ClusterError>)> {
         let asked = self.peers.iter().map(|peer| async {
             let answer = peer.client.status().await;
@@ -91,8 +93,10 @@ impl KeyServers {
         futures::future::join_all(asked).await
     }
 
-    /// Makes one request at the primary, or reads at whoever answers first.
-    /// Errors: The first refusal that every key server would repeat, or the last answer when nobody could do it.
+    /// Sends a request to each key server in turn until one handles it. Only the primary handles
+    /// writes.
+    ///
+    /// Returns the first non-retryable error, or the last error if all key servers fail.
     pub async fn ask<T>(
         &self,
         request: impl AsyncFn(&Client) -> Result<T, ClientError>,
@@ -109,7 +113,7 @@ impl KeyServers {
     }
 }
 
-/// Refuses a group whose key servers the operator does not run.
+/// Fails if the group uses external key servers, which the operator does not manage.
 pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     match group.spec.external_key_servers {
         Some(_) => Err(ClusterError::Usage(format!(
@@ -120,14 +124,14 @@ pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     }
 }
 
-/// The group whose key servers serve a group: itself, or the one named by `keyServersFrom`.
+/// Returns the name of the group that hosts `group`'s key servers: the `keyServersFrom` target, or
+/// else `group` itself.
 pub fn host_of(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
-/// The key servers' pods of a group that has its own, running or not.
-/// Fails when the API server does not list them.
+/// Lists the key server pods of the group `host`, including pods that are not running.
 pub async fn pods_of(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterError> {
     let selector = labels::key_servers(host).into_iter().collect();
     let listed = pods
@@ -137,8 +141,8 @@ pub async fn pods_of(pods: &Api<Pod>, host: &str) -> Result<Vec<Pod>, ClusterErr
     Ok(listed.items)
 }
 
-/// Whether it is worth asking the next key server. The way to the primary that a replica names leads inside the cluster;
-/// the next one may be it.
+/// Returns whether a failed request should be retried on the next key server. A replica's redirect
+/// to the primary cannot be followed, because that address is cluster-internal.
 fn another_may_do_it(error: &ClientError) -> bool {
     match error {
         ClientError::Address { .. } | ClientError::Connect { .. } | ClientError::Tls { .. } => true,
@@ -149,8 +153,9 @@ fn another_may_do_it(error: &ClientError) -> bool {
     }
 }
 
-/// The administrator's certificate of a group, or for who may not read that the one for reading alone. With it key servers refuse
-/// changes, and say why.
+/// Builds a TLS configuration from the group's admin certificate, or from the read-only certificate
+/// if the user may not read the admin Secret. Key servers reject changes made with the read-only
+/// certificate and report the reason.
 async fn credentials(
     connection: &Connection,
     group: &str,
@@ -214,13 +219,14 @@ mod tests {
         for code in [ErrorCode::NotPrimary, ErrorCode::NoQuorum] {
             assert!(another_may_do_it(&refused(code)), "{code:?}");
         }
-        // Both of these have the status of `NotPrimary`.
+        // These two codes have the same HTTP status as `NotPrimary`.
         for code in [ErrorCode::SigningKeyConflict, ErrorCode::Superseded] {
             assert!(!another_may_do_it(&refused(code)), "{code:?}");
         }
     }
 
-    /// An API server that gives out these Secrets and refuses to tell of all others.
+    /// Returns a connection to a mock API server that serves `secrets` and returns 403 for all
+    /// other Secrets.
     fn api_server(secrets: Vec<Secret>) -> Connection {
         let answer = move |uri: Uri| {
             let name = uri.path().rsplit('/').next();

@@ -1,4 +1,4 @@
-//! What the member of a pod says, by running its own program in it: in the sidecar, or in the agent of the pod's node.
+//! Queries a pod's member by running `gm-sidecar` in the pod's sidecar or in its node agent.
 
 use crds::node_member;
 use crds::pod::{self, PROGRAM};
@@ -13,17 +13,17 @@ use tokio::io::AsyncReadExt;
 use super::connection::Connection;
 use super::error::ClusterError;
 
-/// Container of the agents of nodes.
+/// Container name in node agent pods.
 pub const AGENT: &str = "agent";
-/// Most octets of an answer.
+/// Maximum number of bytes read from a command's stdout or stderr.
 const MOST: u64 = 4 << 20;
 
-/// Whether a pod is in the phase `Running`.
+/// Returns whether a pod is in the `Running` phase.
 pub fn is_running(object: &Pod) -> bool {
     object.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Running")
 }
 
-/// Whether the member of a pod runs, and so should answer; false for a pod without one.
+/// Returns whether a pod has a running member that can be queried.
 pub fn runs(object: &Pod) -> bool {
     if has_member_on_node(object) {
         return is_running(object);
@@ -38,7 +38,8 @@ pub fn runs(object: &Pod) -> bool {
     })
 }
 
-/// Returns the name of an object as [`ask`] takes it: `NAMESPACE/NAME` if it is in another namespace.
+/// Returns an object's name in the form that [`exec`] accepts: `NAME`, or `NAMESPACE/NAME` outside
+/// the connection's namespace.
 pub fn name(connection: &Connection, object: &impl ResourceExt) -> String {
     match object.namespace().filter(|it| *it != connection.namespace) {
         Some(namespace) => format!("{namespace}/{}", object.name_any()),
@@ -46,12 +47,13 @@ pub fn name(connection: &Connection, object: &impl ResourceExt) -> String {
     }
 }
 
-/// Where the sidecar of a pod is asked.
+/// Returns the path of the sidecar's control socket.
 fn control_socket() -> String {
     format!("{}/{}", pod::STATE_DIRECTORY, pod::CONTROL_SOCKET_FILE)
 }
 
-/// Has a member register again, as `gm-sidecar reregister` does. With `fresh` it forgets keys and policy first.
+/// Runs `gm-sidecar reregister` for a pod. With `fresh`, the member first discards its keys and
+/// policy.
 pub async fn reregister(
     connection: &Connection,
     name: &str,
@@ -66,7 +68,7 @@ pub async fn reregister(
     Ok(())
 }
 
-/// The state of a member, as `gm-sidecar status --output json` gives it.
+/// Returns a member's state from `gm-sidecar status --output json`.
 pub async fn state(connection: &Connection, name: &str) -> Result<Value, ClusterError> {
     let socket = control_socket();
     let program = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
@@ -74,8 +76,10 @@ pub async fn state(connection: &Connection, name: &str) -> Result<Value, Cluster
     serde_json::from_str(&text).map_err(|error| failed(connection, name, error.to_string()))
 }
 
-/// Runs the member's program with these words, of which the first is its path; what it wrote.
-/// Errors: [`ClusterError::Member`] with what it complained about.
+/// Runs a `gm-sidecar` command for a pod and returns its stdout. `command` starts with the binary's
+/// path.
+///
+/// If the command fails, returns [`ClusterError::Member`] with its stderr.
 pub async fn ask(
     connection: &Connection,
     name: &str,
@@ -98,7 +102,7 @@ pub async fn ask(
     run(&connection.within(&namespace), &agent, AGENT, &words).await
 }
 
-/// Namespace and name of the agent on a pod's node.
+/// Returns the namespace and name of the agent pod on a pod's node.
 pub async fn agent_of(
     connection: &Connection,
     object: &Pod,
@@ -118,7 +122,7 @@ pub async fn agent_of(
     Ok((agent.namespace().unwrap_or_default(), agent.name_any()))
 }
 
-/// Runs a program in a container of a pod; what it wrote.
+/// Runs a command in a container and returns its stdout.
 async fn run(
     connection: &Connection,
     name: &str,

@@ -1,8 +1,9 @@
-//! Groups on a Kubernetes cluster: what `kubectl getvpn` shows and changes there.
+//! Inspection and management of groups on a Kubernetes cluster.
 //!
-//! Resources and their status come from the API server. What only key servers know is asked of them through a forwarded
-//! port with the client certificate of the Secret `GROUP-admin`, or for reading `GROUP-reader`; what only a member knows, of its sidecar by `exec`. So
-//! whoever uses a command needs the rights for these, and no more.
+//! Resources and their status come from the API server. Key servers are queried through a port
+//! forward, using the client certificate in the Secret `GROUP-admin` (or `GROUP-reader` for
+//! read-only access). Members are queried by `exec` in their sidecar. Users need RBAC permissions
+//! only for these operations.
 
 pub mod addresses;
 pub mod arguments;

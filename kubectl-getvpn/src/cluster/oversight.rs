@@ -1,4 +1,5 @@
-//! What `diagnose` asks beyond groups and their members: who looks after a namespace, and which pods have no sidecar.
+//! Collects additional inputs for `diagnose`: whether an operator manages each namespace, and which
+//! pods have no sidecar.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,14 @@ use super::diagnosis::{Operators, Resource, Snapshot};
 use super::error::{ClusterError, is_forbidden};
 use super::system_dump::OPERATOR;
 
-/// Where the operator is unless somebody chose another place.
+/// The namespace in which the operator is installed by default.
 const USUAL_NAMESPACE: &str = "getvpn-system";
 
-/// Adds to what is known of each namespace its pods without a part in a group, those that are to come or are refused, and
-/// whether an operator looks after it. Answers with a note about what the caller may not read.
-/// Errors: What the API server answers, other than a refusal of the operator's objects.
+/// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
+/// namespace's snapshot.
+///
+/// Returns a note if the user may not read the operator's pods or leases. Other errors from listing
+/// pods or leases are propagated.
 pub async fn add(
     connection: &Connection,
     all: &mut BTreeMap<String, Snapshot>,
@@ -28,7 +31,7 @@ pub async fn add(
     let without_part = ListParams::default()
         .labels(&format!("!{}", labels::ROLE))
         .fields("status.phase!=Succeeded,status.phase!=Failed")
-        // From the memory of the API server: there may be many.
+        // Read from the API server's watch cache, because there may be many pods.
         .match_any();
     let pods = connection.listed::<Pod>();
     let pods = pods.list_metadata(&without_part).await;
@@ -61,7 +64,8 @@ pub async fn add(
     }))
 }
 
-/// Marks the namespaces that are labelled to be protected, if the user may list namespaces.
+/// Marks the namespaces that have the protect label. Does nothing if the user may not list
+/// namespaces.
 pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Snapshot>) {
     let labelled =
         ListParams::default().labels(&format!("{}={}", labels::INJECTION, labels::PROTECT));
@@ -76,7 +80,7 @@ pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Sn
     }
 }
 
-/// Whether a GroupMember chooses no pod that there is.
+/// Returns whether a GroupMember's selector matches no existing pod.
 fn has_no_pods(object: &Resource) -> bool {
     object
         .conditions()
@@ -85,7 +89,8 @@ fn has_no_pods(object: &Resource) -> bool {
         .any(|one| one.type_ == NO_MATCHING_PODS)
 }
 
-/// Labels of the pods that workloads of a namespace make. Who may not read workloads learns nothing of them.
+/// Returns the pod template labels of a namespace's workloads. Skips workload kinds that the user
+/// may not list.
 async fn to_come(to: &Connection) -> Vec<BTreeMap<String, String>> {
     let all = ListParams::default();
     let mut found = Vec::new();
@@ -107,7 +112,8 @@ async fn to_come(to: &Connection) -> Vec<BTreeMap<String, String>> {
     labels.collect()
 }
 
-/// Sets of key servers that lack pods, with the last refusal of one.
+/// Returns the name and latest `FailedCreate` message of each key server StatefulSet that is
+/// missing pods.
 async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
     let groups = facts
         .resources
@@ -140,8 +146,9 @@ async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
     found
 }
 
-/// The operator's objects of a kind, wherever they are; `None` when the caller may not read them. Who may read only the usual
-/// namespace and finds nothing there has not seen the others.
+/// Lists the operator's objects cluster-wide, falling back to the default operator namespace.
+/// Returns `None` if access is forbidden. An empty fallback result also yields `None`, because the
+/// operator may be installed elsewhere.
 async fn readable<K: Kind>(
     connection: &Connection,
     which: &ListParams,
@@ -168,7 +175,8 @@ mod tests {
 
     use super::*;
 
-    /// An API server with one pod in the namespace `shop`, that shows the operator's objects to nobody, or has none.
+    /// Starts a mock API server with one pod in namespace `shop`. Listing the operator's objects
+    /// returns 403 if `forbidden`, or else an empty list.
     async fn connection(refuses: bool) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");

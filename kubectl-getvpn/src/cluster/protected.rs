@@ -1,4 +1,4 @@
-//! Which traffic between two members their group encrypts: what a test of it can send.
+//! Finds a flow between two members that their group encrypts, for use as a connectivity probe.
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
@@ -14,11 +14,11 @@ use super::error::ClusterError;
 const ICMP: u8 = 1;
 const ICMP_V6: u8 = 58;
 
-/// A port where hardly anybody listens, and that kernels do not give out by themselves.
+/// Preferred probe port: rarely used by servers and outside the kernel's ephemeral range.
 pub const FREE: u16 = 61_009;
 
-/// The policy of a group as its key servers get it.
-/// Errors: What the API server answers; a usage error for a group that was not accepted.
+/// Builds the group policy that the operator sends to the key servers. Fails on API errors, or with
+/// a usage error if the group is invalid.
 pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPolicy, ClusterError> {
     let here = connection.here();
     let groups: Vec<GetVpnGroup> = here.list(None, "list groups").await?;
@@ -42,7 +42,8 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
     Ok(policy)
 }
 
-/// A flow from one member to another that is encrypted both ways: by TCP if possible, else UDP, else ICMP.
+/// Finds a flow between two members that is encrypted in both directions. Prefers TCP, then UDP,
+/// then ICMP.
 pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<Flow> {
     let policy = between(policy, from, to)?;
     let found = |protocol, ports| {
@@ -74,7 +75,8 @@ pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Optio
     found(ping, None)
 }
 
-/// Returns whether a TCP connection from [`FREE`] to a port of another member is encrypted both ways.
+/// Returns whether a TCP connection from [`PROBE_PORT`] to another member's `port` is encrypted in
+/// both directions.
 pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, port: u16) -> bool {
     let flow = Flow {
         source: from.address,
@@ -90,8 +92,8 @@ fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
     is_permitted(&flow) && is_permitted(&flow.back())
 }
 
-/// The policy as the two members have it: what they leave unencrypted by themselves comes first. Rules for others are left
-/// out. Returns `None` if one of them sends everything unencrypted.
+/// Returns the effective policy between two members: their local bypass entries, followed by the
+/// group rules that match their addresses. Returns `None` if either member sends only plaintext.
 fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<GroupPolicy> {
     let encrypts = |member: &Participant| match member.direction {
         MemberDirection::Inherit => policy.direction == Direction::Both,
@@ -118,8 +120,9 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option
     Some(merged)
 }
 
-/// Ports to try. What becomes of a port changes only where a range of some rule begins or ends, so the last port before
-/// each change stands for all. High ones come first: low ones need privileges and have servers.
+/// Returns candidate ports for a probe. The matching rule changes only at port range boundaries, so
+/// the last port before each boundary is sufficient. High ports come first, because low ports are
+/// privileged and often in use.
 fn ports(policy: &GroupPolicy, of: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()
@@ -150,7 +153,7 @@ mod tests {
         .expect("a policy")
     }
 
-    /// A rule between all members, for these ports of the one or of the other.
+    /// Builds a rule that matches all members on the given source and destination ports.
     fn rule(action: &str, protocol: Option<u8>, sources: Value, destinations: Value) -> Value {
         json!({
             "name": "rule",
@@ -181,7 +184,7 @@ mod tests {
         }
     }
 
-    /// Protocol and ports of the flow that is chosen.
+    /// Returns the protocol and ports of the selected probe flow.
     fn chosen(policy: &GroupPolicy) -> Option<(u8, Option<(u16, u16)>)> {
         let flow = flow(policy, &member("10.1.0.1"), &member("10.2.0.1"))?;
         Some((flow.protocol, flow.ports))

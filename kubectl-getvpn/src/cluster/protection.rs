@@ -1,4 +1,4 @@
-//! Checks the prerequisites of `protect`. Nothing here changes the cluster.
+//! Checks the prerequisites of `protect` without changing the cluster.
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::apps::v1::Deployment;
@@ -16,12 +16,12 @@ use super::error::ClusterError;
 const OPERATOR_LABELS: &str = "app.kubernetes.io/name=getvpn";
 const OPERATOR: &str = "getvpn-operator";
 
-/// Where the members of protected pods run.
+/// Placement of the member process for protected pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Placement {
-    /// In the pod
+    /// Run the member as a sidecar in the pod
     Sidecar,
-    /// On the pod's node
+    /// Run the member on the pod's node
     Node,
 }
 
@@ -44,7 +44,7 @@ pub async fn namespace(connection: &Connection, name: &str) -> Result<Namespace,
         .ok_or_else(missing)
 }
 
-/// Fails with a usage error that lists every missing prerequisite.
+/// Builds the plan for `protect`. Fails with a usage error that lists every missing prerequisite.
 pub async fn plan(
     connection: &Connection,
     namespaces: &[String],

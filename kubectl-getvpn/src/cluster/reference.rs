@@ -1,4 +1,5 @@
-//! What people name on the command line: `NAME`, or `KIND/NAME` as kubectl writes it, and what they may have meant.
+//! Resolves kubectl-style object references (`NAME` or `KIND/NAME`) and suggests corrections for
+//! typos.
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -14,10 +15,12 @@ use super::connection::{Connection, Kind};
 use super::error::{ClusterError, is_forbidden};
 use super::member;
 
-/// From this likeness on a name may be a slip of another one (Jaro; clap takes the same for commands).
+/// Jaro similarity above which a name is suggested as a typo correction. clap uses the same
+/// threshold for subcommands.
 const ALIKE: f64 = 0.7;
 
-/// Whether a word means a kind: its name in singular or plural or its short name, with or without the API group.
+/// Returns whether `word` is the singular, plural or short name of kind `K`, with or without the
+/// API group.
 fn means<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool {
     let (name, group) = word.split_once('.').unwrap_or((word, ""));
     let name = name.to_ascii_lowercase();
@@ -26,7 +29,7 @@ fn means<K: Resource<DynamicType = ()>>(word: &str, short: &str) -> bool {
     known && (group.is_empty() || group == K::group(&()))
 }
 
-/// The name in `NAME` or `KIND/NAME`.
+/// Extracts the name from `NAME` or `KIND/NAME`.
 fn name_of<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<String, String> {
     match text.split_once('/') {
         None => Ok(text.to_owned()),
@@ -38,12 +41,12 @@ fn name_of<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<Str
     }
 }
 
-/// The name of a group, also from `getvpngroup/NAME`.
+/// Parses a group reference: `NAME` or `getvpngroup/NAME`.
 pub fn group(text: &str) -> Result<String, String> {
     name_of::<GetVpnGroup>(text, "gvg")
 }
 
-/// The name of a GroupMember, also from `groupmember/NAME`.
+/// Parses a GroupMember reference: `NAME` or `groupmember/NAME`.
 pub fn group_member(text: &str) -> Result<String, String> {
     name_of::<GroupMember>(text, "gvm")
 }
@@ -54,7 +57,7 @@ pub fn service(text: &str) -> Option<&str> {
     means::<Service>(kind, "svc").then_some(name)
 }
 
-/// The one of `known` that was probably meant by `name`.
+/// Returns the entry of `known` most similar to `name`, if it is similar enough to suggest.
 pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known
         .into_iter()
@@ -64,7 +67,8 @@ pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option
         .map(|(_, it)| it)
 }
 
-/// What key servers say of a member, with the member that was probably meant if none of the `known` has this name.
+/// Appends a "did you mean" suggestion to a key server error if `name` is not among the `known`
+/// members.
 pub fn advised<'a>(
     error: ClusterError,
     name: &str,
@@ -81,7 +85,8 @@ pub fn advised<'a>(
     }
 }
 
-/// Says that there is no object of this name, and which one may have been meant; `otherwise` when there is none like it.
+/// Builds a not-found error that suggests another namespace or a similar name. Uses `fallback_hint`
+/// if there is no suggestion.
 pub async fn absent<K: Kind>(
     connection: &Connection,
     name: &str,
@@ -89,7 +94,8 @@ pub async fn absent<K: Kind>(
     otherwise: &str,
 ) -> ClusterError {
     let (kind, own) = (K::kind(&()), &connection.namespace);
-    // Advice only: whoever may not read other namespaces gets it for this one, or none.
+    // The suggestion is best effort. Without cluster-wide access, search only the current
+    // namespace.
     let everywhere = Api::<K>::all(connection.client.clone());
     let found = match everywhere.list_metadata(parameters).await {
         Ok(found) => found.items,
@@ -117,7 +123,8 @@ pub async fn absent<K: Kind>(
     ))
 }
 
-/// The object of this name. Errors call it `noun`, and say `otherwise` when there is none like it.
+/// Fetches an object by name. Error messages refer to it as `noun`, and include `fallback_hint` if
+/// no similar name exists.
 pub async fn object<K: Kind>(
     connection: &Connection,
     noun: &str,
@@ -131,9 +138,9 @@ pub async fn object<K: Kind>(
     }
 }
 
-/// The pod that is meant by `NAME`, `pod/NAME`, or `deployment/NAME` and the like. Of several pods it is one whose sidecar
-/// runs, and standard error says which.
-/// Fails when there is no such pod.
+/// Resolves `NAME`, `pod/NAME` or a workload reference such as `deployment/NAME` to a pod name. If
+/// several pods match, prefers a pod with a running member and prints the choice to stderr. Fails
+/// if no pod matches.
 pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterError> {
     let (kind, name) = text.split_once('/').unwrap_or(("pod", text));
     if !means::<Pod>(kind, "po") {
@@ -146,13 +153,13 @@ pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterE
             let otherwise = "`kubectl get pods -A` lists all";
             Err(absent::<Pod>(connection, name, &ours, otherwise).await)
         }
-        // To run something in a pod one need not be allowed to read it.
+        // A user may be allowed to exec into a pod without being allowed to read it.
         Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
         Err(error) => Err(ClusterError::api(format!("read pod {name}"))(error)),
     }
 }
 
-/// A pod that a workload or Service selects.
+/// Returns the name of a pod selected by a workload or Service.
 async fn pod_behind(
     connection: &Connection,
     kind: &str,
@@ -188,7 +195,7 @@ async fn pod_behind(
         serde_json::from_value(written)
     };
     let selector = selector.ok().and_then(|it| Selector::try_from(it).ok());
-    // An empty one would select every pod.
+    // An empty selector would match every pod.
     let selector = selector.filter(|selector| !selector.to_string().is_empty());
     let none = || {
         ClusterError::Usage(format!(

@@ -1,4 +1,4 @@
-//! Groups, key servers, members and keys as lists of objects.
+//! Table rows and columns for groups, key servers, members and traffic keys.
 
 mod cooperation;
 
@@ -23,7 +23,7 @@ use super::{member, reference};
 
 pub use cooperation::{KEY_SERVERS, key_server_rows, key_server_rows_for};
 
-/// The annotation in which kubectl repeats an object.
+/// The annotation in which `kubectl apply` stores a copy of the object.
 pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 pub const GROUPS: &[Column] = &[
@@ -56,7 +56,6 @@ pub const MEMBERS: &[Column] = &[
     Column::wide("REGISTRATION-ID", "/registrationId"),
 ];
 
-/// Columns of evicted members.
 pub const EVICTED: &[Column] = &[
     Column::new("GROUP", "/group"),
     Column::new("IDENTITY", "/identity"),
@@ -74,13 +73,12 @@ pub const KEYS: &[Column] = &[
     Column::new("LIFETIME-LEFT", "/lifetimeLeft"),
 ];
 
-/// An object as JSON.
-/// Errors: never for what came from the API server.
+/// Converts an object to JSON. Serialization cannot fail for objects that came from the API server.
 pub(crate) fn value(object: &impl Serialize) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
-/// A condition of a status; `Unknown` when nobody has looked yet.
+/// Returns the status of an object's condition, or `Unknown` if the condition is not set yet.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
     let found = items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
     found
@@ -88,14 +86,14 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
         .unwrap_or("Unknown")
 }
 
-/// The group of this name.
-/// Errors: What the API server answers; a usage error for a name that does not exist.
+/// Fetches a group by name. Fails with a usage error if the group does not exist.
 pub async fn group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
     let otherwise = "`kubectl getvpn groups -A` lists all";
     reference::object(connection, "group", name, otherwise).await
 }
 
-/// The named [`group`], or all of the connection's namespaces.
+/// Fetches the named group with [`get_group`], or lists all groups in the connection's scope if
+/// `name` is `None`.
 pub async fn groups(
     connection: &Connection,
     name: Option<&str>,
@@ -106,8 +104,11 @@ pub async fn groups(
     }
 }
 
-/// Groups with the state of their condition `Ready` and the Sender-IDs that are left in this epoch. A named one comes with what
-/// is said of its GroupMembers, under `groupMembers`, or why they cannot be read, under `groupMembersError`.
+/// Returns one row per group, with its `Ready` status and the number of Sender-IDs left in this
+/// epoch.
+///
+/// If `name` is given, the row also has the GroupMembers' conditions in `groupMembers`, or a read
+/// error in `groupMembersError`.
 pub async fn group_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -135,7 +136,7 @@ pub async fn group_rows(
         .collect())
 }
 
-/// Removes the fields that `kubectl apply` refuses: those that the plugin computes and those that the API server adds.
+/// Removes the computed and server-populated fields that `kubectl apply` would reject.
 pub fn strip_for_apply(group: &mut Value) {
     const OURS: [&str; 4] = [
         "ready",
@@ -156,7 +157,8 @@ pub fn strip_for_apply(group: &mut Value) {
     remove(group, "/metadata/annotations", &[LAST_APPLIED]);
 }
 
-/// Returns a group that was named as an object, and any other result as a List, as `kubectl get` does.
+/// Returns a single object if a group was requested by name, and a `List` otherwise, as
+/// `kubectl get` does.
 pub fn object_or_list(rows: &[Value], named: bool) -> Value {
     match rows {
         [one] if named => one.clone(),
@@ -164,15 +166,15 @@ pub fn object_or_list(rows: &[Value], named: bool) -> Value {
     }
 }
 
-/// Removes fields of the part of an object that `pointer` names, if it has one.
+/// Removes the named fields from the JSON object at `pointer`, if that object exists.
 pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
     if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
         fields.retain(|name, _| !names.contains(&name.as_str()));
     }
 }
 
-/// Returns the conditions of a group's GroupMembers. Those of other namespaces are named `NAMESPACE/NAME`, and are left out with
-/// a note if the user may not read them.
+/// Returns the conditions of a group's GroupMembers. GroupMembers in other namespaces are named
+/// `NAMESPACE/NAME`, and are skipped with a note if the user may not read them.
 async fn member_reports(connection: &Connection, group: &GetVpnGroup) -> kube::Result<Value> {
     let (key, mut reports) = (GroupKey::of(group), Vec::new());
     let shared = group.status.iter().flat_map(|it| &it.namespaces).flatten();
@@ -197,8 +199,10 @@ async fn member_reports(connection: &Connection, group: &GetVpnGroup) -> kube::R
     Ok(reports.into())
 }
 
-/// Members as key servers know them.
-/// Errors: As [`groups`], and when no key server of the named group answers; among all groups its row says so.
+/// Returns one row per member registered with the key servers.
+///
+/// Fails like [`list_groups`], or if no key server of the named group responds. When listing all
+/// groups, an unreachable group yields an error row instead.
 pub async fn member_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -212,7 +216,7 @@ pub async fn member_rows(
     .await
 }
 
-/// Who was evicted from groups.
+/// Returns one row per evicted member.
 pub async fn evicted_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -221,7 +225,7 @@ pub async fn evicted_rows(
     rows(connection, name, ask, |_, _| {}).await
 }
 
-/// Traffic keys of groups, without the keys.
+/// Returns one row per traffic key, without key material.
 pub async fn key_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -234,7 +238,8 @@ pub async fn key_rows(
     .await
 }
 
-/// What key servers answer about each group, as rows that name the group. `complete` adds to a row.
+/// Runs `query` against each group's key servers and returns the results as rows tagged with the
+/// group. `extend_row` adds computed fields to each row.
 async fn rows<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
@@ -270,8 +275,8 @@ async fn rows<T: Serialize>(
     Ok(rows)
 }
 
-/// Returns the member pods of a group in all of its namespaces, each with its GroupMember. Other namespaces that the user may not
-/// read are left out with a note.
+/// Returns a group's member pods across all its namespaces, each with its GroupMember. Skips other
+/// namespaces that the user may not read, and prints a note.
 pub async fn member_pods(
     connection: &Connection,
     group: &GetVpnGroup,

@@ -1,7 +1,7 @@
-//! How far the key servers of a group are with a signing key that was made or imported.
+//! Tracks the replication of a generated or imported signing key to a group's key servers.
 //!
-//! The key is one entry of the log that they share: each holds all of it or nothing. One that is away gets it when it is
-//! back.
+//! The key is a single Raft log entry, so each key server applies it atomically. A key server that
+//! is offline receives the key when it rejoins.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,13 +10,13 @@ use crds::admin::status::{GroupStatus, ServerStatus, SigningKeyStatus};
 
 use super::error::ClusterError;
 
-/// What became of the key at one key server.
+/// The state of a new signing key on one key server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Held {
     Signs,
-    /// It is there, and signs once every member knows it.
+    /// The key is stored, and becomes active once every member has the public key.
     Follows,
-    /// It is not there yet.
+    /// The key has not been replicated to this key server yet.
     NotYet,
     NoAnswer(String),
 }
@@ -34,8 +34,11 @@ impl fmt::Display for Held {
     }
 }
 
-/// What became of the key with `fingerprint` at each key server of `group`, by name. `answers` are those of
-/// [`KeyServers::statuses`](super::key_servers::KeyServers::statuses); who is missing there is known from the others.
+/// Returns the state of the key with `fingerprint` on each key server of `group`, by server name.
+///
+/// `responses` comes from
+/// [`KeyServerClients::statuses`](super::key_servers::KeyServerClients::statuses). Key servers that
+/// are not running are found in the other servers' peer lists.
 pub fn results(
     group: &str,
     fingerprint: &str,

@@ -1,8 +1,8 @@
-//! What support needs to know of a group, in one file, and no secret in it.
+//! Writes a support bundle: a single archive of diagnostic data without secrets.
 //!
-//! Secrets are never read for it. Objects lose their managed fields and the annotation that repeats them, environment
-//! values of pods and the commands of other people's containers are left out, and whatever looks like a private key is struck
-//! out of logs.
+//! No Secret is included. Managed fields and the last-applied annotation are removed from objects.
+//! Environment values, the commands of third-party containers and PEM private keys in logs are
+//! redacted.
 
 use std::io::Write;
 
@@ -15,13 +15,13 @@ use serde_json::Value;
 use super::error::ClusterError;
 use super::resources::{LAST_APPLIED, remove};
 
-/// Labels of the operator's pods, as the chart sets them.
+/// Label selector for the operator's pods, matching the Helm chart.
 pub const OPERATOR: &str = "app.kubernetes.io/name=getvpn,app.kubernetes.io/component=operator";
-/// What stands in the place of something that is not shown.
+/// Placeholder for redacted values.
 const LEFT_OUT: &str = "(left out)";
-/// Our own containers, whose command lines hold no secret.
+/// Names of getvpn's containers, whose command lines contain no secrets.
 const OURS: [&str; 2] = [crds::pod::CONTAINER, key_server::CONTAINER];
-/// Where a container may say what it runs, and with which passwords and headers.
+/// Container fields that may contain commands, passwords or HTTP headers.
 const COMMANDS: [&str; 6] = [
     "command",
     "args",
@@ -31,7 +31,7 @@ const COMMANDS: [&str; 6] = [
     "livenessProbe",
 ];
 
-/// A file under way.
+/// Writer for the support bundle's `.tar.gz` archive.
 pub struct SystemDump<W: Write> {
     archive: tar::Builder<GzEncoder<W>>,
     directory: String,
@@ -40,7 +40,8 @@ pub struct SystemDump<W: Write> {
 }
 
 impl<W: Write> SystemDump<W> {
-    /// Starts an archive whose files lie in `directory` and were made `now`, in seconds of UNIX time.
+    /// Starts an archive whose entries are placed under `directory`, with modification time `now`
+    /// in Unix seconds.
     pub fn new(out: W, directory: &str, now: u64) -> Self {
         Self {
             archive: tar::Builder::new(GzEncoder::new(out, Compression::default())),
@@ -61,14 +62,15 @@ impl<W: Write> SystemDump<W> {
         self.archive.append_data(&mut header, path, text.as_bytes())
     }
 
-    /// Adds objects as YAML.
+    /// Redacts `objects` and adds them to the archive as a YAML file.
     pub fn objects(&mut self, name: &str, objects: &[Value]) -> std::io::Result<()> {
         let shown: Vec<Value> = objects.iter().map(redacted).collect();
         let text = serde_saphyr::to_string(&shown).unwrap_or_default();
         self.text(&format!("{name}.yaml"), &text)
     }
 
-    /// Adds objects as YAML, or why they could not be read: nobody is to take them for absent.
+    /// Adds `objects` as YAML, or else the read error as text, so that unreadable objects are not
+    /// mistaken for missing objects.
     pub fn objects_or_reason(
         &mut self,
         name: &str,
@@ -80,14 +82,14 @@ impl<W: Write> SystemDump<W> {
         }
     }
 
-    /// Ends the archive; how many files it has.
+    /// Finishes the archive and returns the number of files in it.
     pub fn finish(self) -> std::io::Result<usize> {
         self.archive.into_inner()?.finish()?.flush()?;
         Ok(self.files)
     }
 }
 
-/// Our container of a pod: the one whose log is wanted.
+/// Returns the name of the pod's getvpn container, whose log is collected.
 pub fn container(pod: &Value) -> &'static str {
     match pod["metadata"]["labels"][labels::ROLE].as_str() {
         Some(labels::MEMBER) => crds::pod::CONTAINER,
@@ -96,7 +98,7 @@ pub fn container(pod: &Value) -> &'static str {
     }
 }
 
-/// An object without what is long or might be secret.
+/// Returns a copy of `object` without bulky or potentially secret fields.
 pub fn redacted(object: &Value) -> Value {
     let mut object = object.clone();
     remove(&mut object["metadata"], "", &["managedFields"]);
@@ -106,7 +108,7 @@ pub fn redacted(object: &Value) -> Value {
         for container in containers.into_iter().flatten() {
             let variables = container["env"].as_array_mut();
             for variable in variables.into_iter().flatten() {
-                // Where a value comes from is no secret.
+                // Redact only literal values; `valueFrom` references are not secret.
                 if variable.get("value").is_some() {
                     variable["value"] = LEFT_OUT.into();
                 }
@@ -123,7 +125,7 @@ pub fn redacted(object: &Value) -> Value {
     object
 }
 
-/// A text whose blocks of private keys are struck out.
+/// Replaces each PEM private key block in `text` with a placeholder.
 pub fn without_keys(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -136,7 +138,7 @@ pub fn without_keys(text: &str) -> String {
             continue;
         }
         shown.push_str(LEFT_OUT);
-        // An end that is missing hides everything that follows.
+        // If the END line is missing, redact the rest of the text.
         rest = body
             .split_once("-----END ")
             .and_then(|(_, end)| end.split_once("-----"))

@@ -1,4 +1,4 @@
-//! Answers as people and programs read them: one list of objects, several forms.
+//! Renders command output as a table, JSON, YAML or a list of names.
 
 use std::io::Write as _;
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tabwriter::TabWriter;
 
-/// Form of an answer.
+/// Output format selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
     /// A table
@@ -19,7 +19,7 @@ pub enum Output {
     Json,
     /// YAML
     Yaml,
-    /// Names alone, for lists
+    /// Names only; for list commands
     Name,
 }
 
@@ -28,13 +28,13 @@ impl Output {
         matches!(self, Self::Table | Self::Wide)
     }
 
-    /// Whether it is for programs, and holds objects whole.
+    /// Returns whether the format is JSON or YAML, which include every field.
     pub const fn is_whole(self) -> bool {
         matches!(self, Self::Json | Self::Yaml)
     }
 }
 
-/// One value as JSON if that is asked for, else as YAML.
+/// Serializes `value` as JSON if `output` is JSON, and as YAML otherwise.
 pub fn whole(output: Output, value: &impl Serialize) -> String {
     match output {
         Output::Json => format!("{:#}\n", serde_json::to_value(value).unwrap_or_default()),
@@ -46,14 +46,14 @@ pub fn whole(output: Output, value: &impl Serialize) -> String {
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
     pub heading: &'static str,
-    /// JSON pointer of what is in it.
+    /// JSON pointer to the column's value within a row.
     pub pointer: &'static str,
-    /// Whether only the wide table has it.
+    /// Whether the column appears only with `-o wide`.
     pub wide: bool,
 }
 
 impl Column {
-    /// A column of every table.
+    /// Creates a column that is always shown.
     pub const fn new(heading: &'static str, pointer: &'static str) -> Self {
         Self {
             heading,
@@ -62,7 +62,7 @@ impl Column {
         }
     }
 
-    /// A column of the wide table.
+    /// Creates a column that is shown only with `-o wide`.
     pub const fn wide(heading: &'static str, pointer: &'static str) -> Self {
         Self {
             heading,
@@ -72,7 +72,7 @@ impl Column {
     }
 }
 
-/// The columns of a list over all namespaces, in which a name alone does not say what is meant.
+/// Prepends a `NAMESPACE` column if there is none, because names are ambiguous across namespaces.
 pub fn with_namespace(columns: &[Column]) -> Vec<Column> {
     const NAMESPACE: Column = Column::new("NAMESPACE", "/namespace");
     let there = columns
@@ -82,7 +82,7 @@ pub fn with_namespace(columns: &[Column]) -> Vec<Column> {
     first.into_iter().chain(columns.iter().copied()).collect()
 }
 
-/// The objects in a form. JSON and YAML hold them whole.
+/// Renders `objects` in the given format. JSON and YAML ignore `columns` and include every field.
 pub fn render(output: Output, objects: &[Value], columns: &[Column]) -> String {
     match output {
         Output::Json | Output::Yaml => whole(output, &objects),
@@ -99,7 +99,8 @@ pub fn render(output: Output, objects: &[Value], columns: &[Column]) -> String {
     }
 }
 
-/// The line of an object among names: `KIND.GROUP/NAME` as kubectl writes it; for what is no object its own name, identity or SPI.
+/// Returns a row's `-o name` line: `KIND.GROUP/NAME` for a Kubernetes object, or else the row's
+/// name, identity or SPI.
 fn name(object: &Value) -> Option<String> {
     if let (Some(kind), Some(version)) = (object["kind"].as_str(), object["apiVersion"].as_str()) {
         let group = version.split_once('/').map(|(group, _)| group);
@@ -112,12 +113,12 @@ fn name(object: &Value) -> Option<String> {
     Some(format!("{}\n", cell(name, "")))
 }
 
-/// What stands in a cell: `-` for nothing, the parts of a list with commas between them.
+/// Formats a table cell. Empty values become `-`, and lists are joined with commas.
 fn cell(object: &Value, pointer: &str) -> String {
     match object.pointer(pointer) {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
-        // A tab or a line's end would break the table.
+        // Collapse whitespace, because tabs and newlines would break the table layout.
         Some(Value::String(text)) => text.split_whitespace().collect::<Vec<_>>().join(" "),
         Some(Value::Array(items)) if items.is_empty() => "-".to_owned(),
         Some(Value::Array(items)) => Vec::from_iter(items.iter().map(|it| cell(it, ""))).join(","),
@@ -125,7 +126,7 @@ fn cell(object: &Value, pointer: &str) -> String {
     }
 }
 
-/// Rows whose cells stand in columns.
+/// Formats rows as text with aligned columns.
 pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let text: String = rows.into_iter().map(|row| row.join("\t") + "\n").collect();
     let mut writer = TabWriter::new(Vec::new()).padding(2);
@@ -134,18 +135,18 @@ pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     String::from_utf8(writer.into_inner().unwrap_or_default()).unwrap_or_default()
 }
 
-/// A page of a name and a value on each line, under a heading.
+/// Formats a heading followed by indented, aligned name-value lines.
 pub fn page(heading: &str, lines: &[(&str, String)]) -> String {
     let row = |(name, value): &(&str, String)| vec![format!("  {name}"), value.clone()];
     format!("{heading}\n{}", aligned(lines.iter().map(row)))
 }
 
-/// The items of a list; none of what is no list.
+/// Iterates over a JSON array. Yields nothing if `value` is not an array.
 pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Text of a value as it is, and `-` for nothing.
+/// Formats a JSON value for display: strings without quotes, and null as `-`.
 pub fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
@@ -154,13 +155,13 @@ pub fn text(value: &Value) -> String {
     }
 }
 
-/// Returns the [`span`] from `time` until now.
+/// Formats the time elapsed since `time` with [`format_duration`].
 pub fn age(time: &Time) -> String {
     let then = u64::try_from(time.0.as_second()).unwrap_or(0);
     span(runtime::clock::since_epoch().as_secs().saturating_sub(then) * 1000)
 }
 
-/// A time span for people: `41m`, `2h5m`, `3d4h`.
+/// Formats a duration using its two largest units, such as `2h5m` or `3d4h`.
 pub fn span(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);

@@ -1,4 +1,4 @@
-//! Runs commands on a cluster: asks, changes, prints.
+//! Implementation of the subcommands that operate on a cluster.
 
 mod check;
 mod complete;
@@ -36,7 +36,7 @@ use crate::cluster::key_servers::{KeyServers, host_of};
 use crate::cluster::table::whole;
 use crate::cluster::{certificate, gateway_config, reference, resources};
 
-/// A command under way.
+/// The cluster connection and output format of a running command.
 pub(super) struct Session {
     pub(super) connection: Connection,
     pub(super) output: Output,
@@ -131,7 +131,7 @@ impl Session {
                 dry_run,
             } => match pod {
                 Some(pod) => self.reregister_pod(&pod, fresh, dry_run).await,
-                // The command line has a group when it has no pod.
+                // clap requires `--group` when no pod is given.
                 None => {
                     self.reregister_group(&group.unwrap_or_default(), dry_run)
                         .await
@@ -161,7 +161,8 @@ impl Session {
         }
     }
 
-    /// Returns a session in the namespace of a group, and the group's name.
+    /// Resolves an optional group name. Returns a session in the group's namespace, and the group's
+    /// name.
     async fn at_group(&self, name: Option<String>) -> Result<(Self, String), ClusterError> {
         let (namespace, name) = match name {
             Some(name) => (self.connection.namespace.clone(), name),
@@ -177,7 +178,8 @@ impl Session {
         ))
     }
 
-    /// Returns the namespace and name of the only group in the namespace, or else of the only one that its GroupMembers name.
+    /// Returns the namespace and name of the only group in scope. If there is no group, falls back
+    /// to the only group that GroupMembers in scope refer to.
     async fn only_group(&self) -> Result<(String, String), ClusterError> {
         let to = &self.connection;
         let groups = resources::groups(to, None).await?;
@@ -214,7 +216,7 @@ impl Session {
         }
     }
 
-    /// A group that exists, and its key servers.
+    /// Fetches a group and connects to its key servers.
     pub(super) async fn key_servers(&self, group: &str) -> Result<KeyServers, ClusterError> {
         let group = resources::group(&self.connection, group).await?;
         KeyServers::of(&self.connection, &group).await
@@ -291,7 +293,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Where members outside of the cluster reach the key servers of `host`.
+    /// Returns the addresses at which members outside the cluster reach the key servers of the
+    /// group `host`.
     async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
         let name = names::register_service(host);
         let service = self.connection.named::<Service>().get(&name).await;
@@ -338,7 +341,7 @@ impl Session {
     }
 }
 
-/// Waits for members to confirm a rekey, and reports how many did.
+/// Waits for members to acknowledge a rekey, and prints how many did.
 async fn confirm(
     servers: &KeyServers,
     group: &str,
@@ -348,7 +351,7 @@ async fn confirm(
     let mut delivery = started.await?;
     while delivery.is_pending() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // A key server that does not respond adds no confirmations.
+        // Ignore key servers that do not respond; they contribute no acknowledgements.
         for (_, status) in servers.statuses().await {
             status.iter().for_each(|status| delivery.observe(status));
         }

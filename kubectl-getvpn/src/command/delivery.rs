@@ -1,4 +1,5 @@
-//! Reports how many members confirmed a rekey or an eviction. A commit alone does not show that it reached anybody.
+//! Reports how many members acknowledged a rekey or an eviction. A Raft commit alone does not show
+//! that any member received the new keys.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -11,23 +12,24 @@ use testbed::error::LabError;
 
 use super::verdict;
 
-/// Time between two requests for the progress.
+/// Interval between progress queries.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a command waits for confirmations. The key server keeps retransmitting afterwards.
+/// Maximum time to wait for rekey acknowledgements. The key server keeps retransmitting afterwards.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The progress of one rekey.
+/// The acknowledgement progress of one rekey.
 pub(super) struct Delivery {
     group: String,
     accepted: RekeyAccepted,
-    /// Members that never confirm: third-party ones, or all when rekeys use multicast.
+    /// Number of members that never acknowledge: third-party members, or all members if rekeys use
+    /// multicast.
     unable: u32,
     confirmed: u32,
     deadline: Instant,
 }
 
 impl Delivery {
-    /// Starts to follow the rekey that the key servers have `accepted`.
+    /// Starts tracking the rekey that the key servers have `accepted`.
     pub(super) async fn start(
         client: &Client,
         group: &str,
@@ -59,13 +61,14 @@ impl Delivery {
         let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
             return;
         };
-        // After the delivery, the count includes the members that were not expected to confirm.
+        // Once the rekey is complete, the server's count includes members that never acknowledge,
+        // so subtract them.
         let assumed = if rekey.complete { self.unable } else { 0 };
         let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
         self.confirmed = self.confirmed.max(confirmed).min(self.expected());
     }
 
-    /// Returns whether more confirmations are worth waiting for.
+    /// Returns whether acknowledgements are outstanding and the timeout has not expired.
     pub(super) fn is_pending(&self) -> bool {
         self.confirmed < self.expected() && runtime::clock::now() < self.deadline
     }
@@ -74,7 +77,7 @@ impl Delivery {
         self.accepted.members - self.unable
     }
 
-    /// Prints the result. The exit code is 3 if members were expected to confirm and none did.
+    /// Prints the result. Returns exit code 3 if acknowledgements were expected and none arrived.
     pub(super) fn report(&self) -> Result<ExitCode, LabError> {
         let (group, members, confirmed) = (&self.group, self.accepted.members, self.confirmed);
         say!("{confirmed} of {members} members confirmed the new keys");

@@ -1,4 +1,5 @@
-//! `import cisco-ios`: resources to standard output, notes to standard error, keys into files of their own.
+//! The `import cisco-ios` command. Writes resources to stdout, notes to stderr, and keys to
+//! separate files.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -13,10 +14,11 @@ use zeroize::Zeroizing;
 use crate::import::cisco_ios::{self, Addresses, Import, Router, Source};
 use crate::private_file;
 
-/// The keys of the routers, as key servers read them.
+/// Name of the file with the routers' pre-shared keys, in the key servers' format.
 const KEYS: &str = "psk.yaml";
 
-/// Imports `files`; with a `directory` for routers that stay.
+/// Imports `files`. If `directory` is given (`--keep-routers`), also writes the routers' commands
+/// and keys there.
 pub(super) fn run(
     files: &[PathBuf],
     directory: Option<&Path>,
@@ -86,7 +88,7 @@ fn for_routers(
     Ok(import)
 }
 
-/// Gives each router whose address is known a new key, and writes all files.
+/// Generates a pre-shared key for each router with a known address, and writes all output files.
 fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), LabError> {
     let file = |name: &str, parts: &[Zeroizing<String>]| {
         let path = directory.join(name);
@@ -114,7 +116,8 @@ fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), La
         let back = format!("{}.back.cfg", router.name);
         file(&back, &[router.back.text(key)])?;
         for address in &router.addresses {
-            // Routers take the key as text, key servers the octets of that text.
+            // Routers use the key as an ASCII string, so the key servers need that string's bytes,
+            // hex-encoded.
             entries.extend([
                 format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
                 digits(key.unwrap_or_default().as_bytes()),
@@ -125,7 +128,7 @@ fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), La
     file(KEYS, &entries)
 }
 
-/// Hexadecimal digits of which no copy stays behind.
+/// Hex-encodes `bytes` into a zeroizing string, leaving no other copy in memory.
 fn digits(octets: &[u8]) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(2 * octets.len()));
     let halves = octets.iter().flat_map(|octet| [octet >> 4, octet & 0xf]);

@@ -1,4 +1,4 @@
-//! Runs commands of the lab.
+//! Implementation of the `lab` subcommands.
 
 mod capture;
 mod membership;
@@ -45,7 +45,8 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
             keep,
         } => {
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
-            // Before there is a second thread. `up` reports a failure, after it has validated the files.
+            // This must run while the process is single-threaded. On failure, `up` reports the
+            // error after validating the files.
             let _ = preflight::become_root();
             let mut progress = Progress::visible();
             interrupt::defer()?;
@@ -171,7 +172,7 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
     }
 }
 
-/// The lab that is meant: the named one, or the only one.
+/// Opens the lab named by `--name`, or else the only running lab.
 fn open(which: &Which) -> Result<Lab, LabError> {
     preflight::become_root()?;
     if let Some(name) = &which.name {
@@ -193,7 +194,7 @@ fn no_lab() -> &'static str {
     }
 }
 
-/// The one of these labs, if there is any; several are an error that names the `options` to choose by.
+/// Returns the only lab, if any. If there are several, fails with an error that suggests `options`.
 fn only(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
@@ -231,7 +232,7 @@ fn take_down(which: &Which, all: bool) -> Result<ExitCode, LabError> {
 fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, LabError> {
     let pairs: Vec<(&Node, &Node)> = match nodes {
         [from, to] => vec![(lab.place(from)?, lab.place(to)?)],
-        // The command line demands two nodes or `--all`.
+        // clap requires either two nodes or `--all`.
         _ => ping::all_pairs(lab),
     };
     let silent = ping::unanswered(&pairs, ipv6, wait)?;
@@ -310,7 +311,7 @@ fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, La
     confirm(lab, &group, accepted)
 }
 
-/// Waits for members to confirm a rekey, and reports how many did.
+/// Waits for members to acknowledge a rekey, and prints how many did.
 fn confirm(lab: &Lab, group: &str, accepted: RekeyAccepted) -> Result<ExitCode, LabError> {
     let mut delivery = Admin::new(lab.lab_name())?.group_call(lab, group, async |client| {
         Delivery::start(client, group, &accepted).await
@@ -324,7 +325,7 @@ fn confirm(lab: &Lab, group: &str, accepted: RekeyAccepted) -> Result<ExitCode, 
     delivery.report()
 }
 
-/// Leaves the process to `tail`; comes back only when that cannot be.
+/// Replaces this process with `tail -F`. Returns only if the `exec` fails.
 fn follow_log(log: &Path, lines: usize) -> LabError {
     let error = Program::new("tail")
         .args(["-n", &lines.to_string(), "-F"])

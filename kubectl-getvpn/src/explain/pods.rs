@@ -1,4 +1,4 @@
-//! Explains a packet between two ends whose groups are known.
+//! Explains a packet between two endpoints whose groups are known.
 
 use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
@@ -10,11 +10,12 @@ use operator_core::sharing::GroupKey;
 
 use super::{Fit, Question, verdict};
 
-/// A pod, or any other host.
+/// The sender or receiver of a packet: a pod or any other host.
 #[derive(Clone)]
 pub(crate) struct End {
     pub(crate) name: String,
-    /// Empty unless it is a member pod.
+    /// The endpoint's GroupMembers and their group policies; empty unless the endpoint is a member
+    /// pod.
     pub(crate) groups: Vec<(GroupMember, GroupPolicy)>,
 }
 
@@ -25,7 +26,8 @@ impl End {
             .any(|(member, _)| GroupKey::of_member(member) == group)
     }
 
-    /// Returns its groups with each rule between members decided for `peer`: the rule either matches all addresses or is removed.
+    /// Returns this endpoint's groups with their `between: Members` rules resolved for `peer`. Such
+    /// a rule matches all addresses if `peer` is in the group, and is removed otherwise.
     fn towards(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {
@@ -47,7 +49,8 @@ impl End {
         groups
     }
 
-    /// Returns the reasons why the packet may not arrive that lie with this end.
+    /// Returns warnings about conditions at this endpoint that may cause the packet to be lost or
+    /// sent unencrypted.
     fn warnings(&self, peer: &Self, question: &Question) -> Vec<String> {
         let mut warnings = Vec::new();
         for (member, policy) in &self.towards(peer) {

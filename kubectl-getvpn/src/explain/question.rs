@@ -1,4 +1,4 @@
-//! A packet as far as somebody described it, compared with rules.
+//! Matches a partially specified packet against policy rules.
 
 use std::net::IpAddr;
 
@@ -9,10 +9,10 @@ use operator_core::flow::port_words;
 use testbed::error::LabError;
 
 const UDP: u8 = 17;
-/// Protocols with ports.
+/// IP protocols that have ports: TCP, UDP and SCTP.
 const WITH_PORTS: [u8; 3] = [6, UDP, 132];
 
-/// A protocol by its name or number.
+/// Parses an IP protocol name or number.
 pub(crate) fn protocol(text: &str) -> Result<u8, String> {
     Protocol::number(text).ok_or_else(|| {
         let names = Protocol::NAMES.map(|(name, _)| name);
@@ -30,7 +30,7 @@ fn name_of(protocol: u8) -> String {
     )
 }
 
-/// A packet. What is not known fits everything, under a condition.
+/// The packet to explain. An unspecified protocol or port matches rules conditionally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
     pub(crate) source: IpAddr,
@@ -40,17 +40,17 @@ pub(crate) struct Question {
     pub(crate) ports: Option<(u16, u16)>,
 }
 
-/// Whether a rule fits, the least fitting first.
+/// The result of matching a packet against a rule, ordered from weakest to strongest match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fit {
     No,
-    /// Only under this condition.
+    /// The rule matches only if the given condition holds.
     If(String),
     Yes,
 }
 
 impl Question {
-    /// Whether there can be such a packet.
+    /// Checks that the source and destination have the same address family.
     pub(crate) fn check(&self) -> Result<(), LabError> {
         if self.source.is_ipv4() == self.destination.is_ipv4() {
             return Ok(());
@@ -61,7 +61,7 @@ impl Question {
         )))
     }
 
-    /// The answer to the packet.
+    /// Returns the reply packet, with addresses and ports swapped.
     pub(super) fn back(&self) -> Self {
         Self {
             source: self.destination,
@@ -71,7 +71,7 @@ impl Question {
         }
     }
 
-    /// Whether it says that one port is one of these, and may be UDP.
+    /// Returns whether the packet may be UDP and has a source or destination port in `ports`.
     pub(super) fn may_be_registration(&self, ports: [u16; 2]) -> bool {
         self.protocol.is_none_or(|protocol| protocol == UDP)
             && self

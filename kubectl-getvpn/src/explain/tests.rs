@@ -2,7 +2,8 @@ use std::path::PathBuf;
 
 use super::*;
 
-/// A group with two rules, a second one beside it, and more lines for the first group and its member.
+/// Returns YAML for a group with two rules and one GroupMember. `group` and `member` are appended
+/// to the respective specs.
 fn text(group: &str, member: &str) -> String {
     let object = |kind: &str, name: &str, spec: &str| {
         format!(

@@ -1,4 +1,4 @@
-//! Other products' configurations as our resources.
+//! Converts other vendors' configurations to getvpn resources.
 
 pub mod cisco_ios;
 mod yaml;

@@ -1,4 +1,4 @@
-//! YAML with comments, in the order it was put together.
+//! A minimal YAML writer that supports comments and preserves field order.
 
 use std::fmt::Write as _;
 
@@ -7,24 +7,24 @@ pub(crate) enum Node {
     Number(i64),
     Text(String),
     List(Vec<Self>),
-    /// Fields, in this order.
+    /// A mapping whose fields are written in insertion order.
     Fields(Vec<(&'static str, Self)>),
-    /// An item of a list with a comment in front of it.
+    /// A list item preceded by a comment.
     Commented(String, Box<Self>),
 }
 
 impl Node {
-    /// A node without fields, to add some.
+    /// Creates an empty mapping.
     pub(crate) const fn fields() -> Self {
         Self::Fields(Vec::new())
     }
 
-    /// A node with the one field `name`, as references and metadata are.
+    /// Creates a mapping with only a `name` field, as used in references and metadata.
     pub(crate) fn named(name: impl Into<Self>) -> Self {
         Self::fields().with("name", name)
     }
 
-    /// A list of texts.
+    /// Creates a list of strings.
     pub(crate) fn texts(texts: impl IntoIterator<Item = String>) -> Self {
         Self::list(texts.into_iter().map(Self::Text))
     }
@@ -33,7 +33,8 @@ impl Node {
         Self::List(nodes.into_iter().collect())
     }
 
-    /// With one field more. Only for nodes made by [`Node::fields`]; others stay as they are.
+    /// Appends a field to a mapping created with [`Node::mapping`]. Other node types are returned
+    /// unchanged.
     pub(crate) fn with(mut self, name: &'static str, node: impl Into<Self>) -> Self {
         if let Self::Fields(fields) = &mut self {
             fields.push((name, node.into()));
@@ -41,7 +42,7 @@ impl Node {
         self
     }
 
-    /// With one field more, if there is something to put there.
+    /// Appends a field if `node` is `Some`.
     pub(crate) fn with_some(self, name: &'static str, node: Option<impl Into<Self>>) -> Self {
         match node {
             Some(node) => self.with(name, node),
@@ -49,7 +50,7 @@ impl Node {
         }
     }
 
-    /// The node, or nothing when it is a list without items or has no fields.
+    /// Returns `None` for an empty list or mapping, and the node otherwise.
     pub(crate) fn unless_empty(self) -> Option<Self> {
         match &self {
             Self::List(list) if list.is_empty() => None,
@@ -58,12 +59,12 @@ impl Node {
         }
     }
 
-    /// With a comment in front.
+    /// Attaches a comment that is written before this list item.
     pub(crate) fn commented(self, comment: impl Into<String>) -> Self {
         Self::Commented(comment.into(), Box::new(self))
     }
 
-    /// The text of a document that has these fields.
+    /// Renders a mapping as a YAML document.
     pub(crate) fn document(&self) -> String {
         let mut out = String::new();
         if let Self::Fields(fields) = self {
@@ -101,7 +102,7 @@ impl From<String> for Node {
     }
 }
 
-/// Text that reads back as the same text and as nothing else.
+/// Quotes and escapes `text` unless YAML would parse it unquoted as the same string.
 fn quoted(text: &str) -> String {
     let prefix = text.contains('/') && text.starts_with(|c: char| c.is_ascii_digit());
     let plain = (prefix || text.starts_with(|c: char| c.is_ascii_alphabetic()))
@@ -121,7 +122,8 @@ fn quoted(text: &str) -> String {
     format!("\"{}\"", escaped.collect::<String>())
 }
 
-/// Text for a comment: what is no plain character is replaced, as YAML does not allow all of them.
+/// Replaces everything except printable ASCII, because YAML comments cannot contain arbitrary
+/// characters.
 pub(crate) fn plain(text: &str) -> String {
     text.replace('…', "...")
         .chars()
@@ -129,7 +131,7 @@ pub(crate) fn plain(text: &str) -> String {
         .collect()
 }
 
-/// Writes fields; the first one goes on the line of the list item that holds them when `inline`.
+/// Writes a mapping. With `inline`, the first field continues the line of the enclosing list item.
 fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline: bool) {
     for (index, (name, node)) in fields.iter().enumerate() {
         if index > 0 || !inline {

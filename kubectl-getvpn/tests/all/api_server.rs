@@ -1,4 +1,5 @@
-//! An API server of a test on loopback, which is a proxy to itself as well, and a kubeconfig that leads to it.
+//! A mock API server on loopback, with a matching kubeconfig. It also acts as an HTTP proxy to
+//! itself.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -7,13 +8,13 @@ use std::sync::mpsc::{Receiver, channel};
 
 use serde_json::{Value, json};
 
-/// A request: its first line and its headers, in small letters.
+/// A recorded HTTP request: the request line and the lower-cased headers.
 pub(crate) struct Request {
     pub(crate) line: String,
     pub(crate) headers: Vec<String>,
 }
 
-/// What it answers: a status and an object. `None` leaves the request without an answer.
+/// An HTTP status and JSON body. `None` makes the server hang without responding.
 pub(crate) type Answer = Option<(u16, Value)>;
 
 pub(crate) struct ApiServer {
@@ -27,7 +28,7 @@ impl ApiServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
         let (sender, requests) = channel();
-        // It ends with the test's process.
+        // This thread runs until the test process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let (answer, sender) = (answer.clone(), sender.clone());
@@ -40,7 +41,8 @@ impl ApiServer {
                         if !tunnel {
                             return write(stream, answer(&line));
                         }
-                        // As a proxy it leads to itself.
+                        // Accept the proxy tunnel, then serve the tunnelled request on the same
+                        // connection.
                         let _ = (&stream).write_all(b"HTTP/1.1 200 Connected\r\n\r\n");
                     }
                 });
@@ -53,7 +55,7 @@ impl ApiServer {
         }
     }
 
-    /// A kubeconfig for the namespace `shop`, with `more` among the fields of the cluster.
+    /// Writes a kubeconfig for namespace `shop`, appending `extra_fields` to the cluster entry.
     pub(crate) fn kubeconfig(&self, more: &str) -> PathBuf {
         let path = self.home.path().join("config");
         let text = format!(
@@ -80,7 +82,7 @@ fn read(stream: &TcpStream) -> Option<Request> {
 
 fn write(mut stream: TcpStream, answer: Answer) {
     let Some((code, object)) = answer else {
-        // Until the other side gives up.
+        // Block until the client closes the connection.
         let _ = BufReader::new(stream).lines().next();
         return;
     };
@@ -90,7 +92,7 @@ fn write(mut stream: TcpStream, answer: Answer) {
     );
 }
 
-/// A list of objects as the API server answers it.
+/// Returns a 200 response with a Kubernetes `List` of `items`.
 pub(crate) fn list(items: &[Value]) -> Answer {
     let metadata = json!({"resourceVersion": "7"});
     Some((
@@ -99,7 +101,7 @@ pub(crate) fn list(items: &[Value]) -> Answer {
     ))
 }
 
-/// The answer for what is not there.
+/// Returns a 404 response.
 pub(crate) fn missing() -> Answer {
     let message = "it is not found";
     Some((

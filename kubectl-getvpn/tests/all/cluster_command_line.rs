@@ -1,4 +1,5 @@
-//! Commands on a cluster, in kubectl's words: which cluster, which objects, which form.
+//! Tests that cluster commands follow kubectl's conventions for cluster selection, object names and
+//! output formats.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -12,7 +13,7 @@ use crate::command_line::{PLUGIN, finish};
 
 const GROUPS: &str = "/apis/getvpn.dev/v1alpha1/namespaces/shop/getvpngroups";
 
-/// The plugin with a kubeconfig for the server.
+/// Returns a plugin command configured to use `server`.
 fn plugin(server: &ApiServer, arguments: &[&str]) -> Command {
     let mut command = Command::new(PLUGIN);
     command
@@ -25,7 +26,8 @@ fn run(server: &ApiServer, arguments: &[&str]) -> (i32, String, String) {
     finish(&mut plugin(server, arguments))
 }
 
-/// The namespace `shop` has these groups, and `other` has `lan`.
+/// Starts a mock API server with the given groups in namespace `shop`, and the group `lan` in
+/// namespace `other`.
 fn with_groups(names: &'static [&'static str]) -> ApiServer {
     ApiServer::start(move |line| {
         let here = names.iter().map(|name| group("shop", name));
@@ -48,7 +50,7 @@ fn with_groups(names: &'static [&'static str]) -> ApiServer {
     })
 }
 
-/// `deployment/web` selects the pods `web-0` and `web-1`, of which the second has a sidecar that runs.
+/// Serves `deployment/web` and its pods `web-0` and `web-1`. Only `web-1` has a running sidecar.
 fn with_pods(line: &str) -> Answer {
     let pod = |name: &str| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "shop"}});
     let mut member = pod("web-1");
@@ -273,7 +275,7 @@ fn a_watched_list_goes_on_with_what_changes() {
     let server = ApiServer::start(move |line| {
         let mut wan = group("shop", "wan");
         if line.contains("watch=true") {
-            // The first watch sees a change, the second one waits.
+            // The first watch request gets one event. Later watch requests hang.
             let first = !changed.swap(true, Ordering::SeqCst);
             return first.then(|| (200, json!({"type": "MODIFIED", "object": wan})));
         }
@@ -323,7 +325,7 @@ fn what_the_api_server_says_is_told_without_debug_output() {
     let (code, _, errors) = run(&server, &["groups"]);
     assert_eq!(code, 1);
     assert_eq!(errors, "error: cannot list groups: groups are forbidden\n");
-    // A port that is taken, but at which nobody listens.
+    // Bind a port without listening, so that connections to it are refused.
     let port = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
     let port = port.expect("a socket");
     let any: std::net::SocketAddr = "127.0.0.1:0".parse().expect("an address");
@@ -386,7 +388,7 @@ fn policies_that_let_encrypted_packets_through_are_printed_as_kubectl_takes_them
     assert_eq!(items[0]["kind"], "NetworkPolicy");
     assert_eq!(items[0]["metadata"]["name"], "getvpn-closed");
     assert_eq!(items[0]["metadata"]["namespace"], "shop");
-    // Nothing limits what is in those packets yet.
+    // Expect a note, because no GroupMember enforces NetworkPolicies on the decrypted traffic.
     assert!(errors.contains("networkPolicies: Enforce"), "{errors}");
 
     let (_, said, _) = run(&server, &["netpol"]);

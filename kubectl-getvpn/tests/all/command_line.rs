@@ -1,11 +1,11 @@
-//! The command line: exit codes, and words that say what is wrong and what to do.
+//! Tests of the command line's exit codes and error messages.
 
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The plugin under test.
+/// Path of the plugin binary under test.
 pub(crate) const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-getvpn");
 
 fn example(name: &str) -> PathBuf {
@@ -14,7 +14,7 @@ fn example(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Exit code, standard output and standard error.
+/// Runs the plugin and returns its exit code, stdout and stderr.
 fn run(arguments: &[&str]) -> (i32, String, String) {
     finish(Command::new(PLUGIN).args(arguments))
 }
@@ -22,7 +22,8 @@ fn run(arguments: &[&str]) -> (i32, String, String) {
 pub(crate) fn finish(command: &mut Command) -> (i32, String, String) {
     let output = loop {
         match command.output() {
-            // A process that another test is just starting still holds the file that was written a moment ago.
+            // Retry on ETXTBSY: a child forked by another test may still hold the newly written
+            // binary open.
             Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => {
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -37,7 +38,7 @@ pub(crate) fn finish(command: &mut Command) -> (i32, String, String) {
     )
 }
 
-/// Runs `lab up` with this text as its file.
+/// Runs `lab up` on a temporary file that contains `text`.
 fn up_with(text: &str) -> (i32, String) {
     let directory = tempfile::tempdir().expect("directory");
     let file = directory.path().join("lab.yaml");
@@ -144,7 +145,7 @@ fn kubectl_gets_candidates_with_descriptions_and_a_last_line_for_the_shell() {
     let directory = tempfile::tempdir().expect("directory");
     let file = directory.path().join("kubectl_complete-getvpn");
     std::fs::write(&file, program).expect("file");
-    // 4: nothing but these; 0: names of files as well.
+    // Directive `:4` disables file name completion, and `:0` allows it.
     for (line, wanted) in [
         ("lab st", "status\tShow key servers, members and keys\n:4\n"),
         (
@@ -335,7 +336,7 @@ fn programs_of_the_product_are_found_on_the_path() {
             .env_remove("GETVPN_BIN_DIR"),
     );
     assert_eq!(code, 2, "{errors}");
-    // The first one is there.
+    // `keyserver` is found on the PATH, so the error names the next binary.
     assert!(
         errors.contains("the program `gm-sidecar` is not in"),
         "{errors}"

@@ -1,4 +1,4 @@
-//! The plugin: its command line, what it imports, and what it leaves behind.
+//! Integration tests for the plugin's command line, importer and lab teardown.
 
 mod api_server;
 mod cluster_command_line;

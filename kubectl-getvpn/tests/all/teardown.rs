@@ -1,5 +1,5 @@
-//! A lab leaves nothing behind, however it ends. Needs root; the product's programs are stood in
-//! for by ones that only wait, so that the network and the end are what is tested.
+//! Tests that a lab is cleaned up completely, however it stops. Requires root. The getvpn binaries
+//! are replaced by idle stubs, so only networking and teardown are tested.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -16,16 +16,16 @@ use testbed::name::LabName;
 use testbed::network::{self, Attachment, Cut};
 use testbed::{down, namespace};
 
-/// The plugin under test.
+/// Path of the plugin binary under test.
 const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-getvpn");
 
-/// How long anything here may take.
+/// Timeout for each wait in these tests.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// How long a datagram is waited for that must not come.
+/// Time to wait before concluding that a datagram was not delivered.
 const MOMENT: Duration = Duration::from_millis(300);
 
-/// A lab's name that takes down whatever is left when the test ends.
+/// A lab that is torn down on drop.
 struct Lab(LabName);
 
 impl Lab {
@@ -44,12 +44,12 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // A failure here would hide the test's own.
+        // Ignore errors, because a panic here would mask the test's own failure.
         let _ = down::down(&self.0);
     }
 }
 
-/// A directory with programs that start and then only wait.
+/// Creates a directory with stub `keyserver` and `gm-sidecar` binaries that only sleep.
 fn idle_programs() -> tempfile::TempDir {
     let directory = tempfile::tempdir().expect("directory");
     for name in ["keyserver", "gm-sidecar"] {
@@ -104,7 +104,7 @@ fn build(lab: &Lab) {
     network::build(&lab.0, &attachments).expect("network");
 }
 
-/// A socket inside a node's namespace.
+/// Binds a UDP socket inside a node's network namespace.
 fn socket(lab: &Lab, node: &str, address: SocketAddr) -> UdpSocket {
     let socket = namespace::inside(&lab.0.namespace(node), || {
         Ok(UdpSocket::bind(address).expect("bind"))
@@ -114,14 +114,14 @@ fn socket(lab: &Lab, node: &str, address: SocketAddr) -> UdpSocket {
     socket
 }
 
-/// Whether a datagram from one socket arrives at the other in a moment.
+/// Sends a datagram and returns whether it arrives within `RECEIVE_TIMEOUT`.
 fn arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let target = to.local_addr().expect("address");
     from.send_to(&number, target).expect("send");
     let mut buffer = [0; 16];
-    // An earlier one may have been late.
+    // Skip delayed datagrams from earlier calls.
     while let Ok((length, source)) = to.recv_from(&mut buffer) {
         if buffer[..length] == number {
             return source == from.local_addr().expect("address");
@@ -130,7 +130,8 @@ fn arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
     false
 }
 
-/// Waits until a datagram from one socket arrives at the other: links may need a moment to come up, and a busy machine longer.
+/// Retries until a datagram from `from` arrives at `to`. Links take time to come up, especially on
+/// a busy machine.
 fn reaches(from: &UdpSocket, to: &UdpSocket) {
     wait_until("a datagram to arrive", || arrives(from, to));
 }
@@ -200,7 +201,7 @@ fn multicast_reaches_every_other_node_once() {
         "m-1",
         SocketAddr::new(sender_addresses.ipv4.into(), 7002),
     );
-    // A link that is not up yet would lose the only datagram.
+    // Wait for the links first, because the multicast datagram is sent only once.
     for (node, addresses) in [("ks-0", server), ("m-2", member)] {
         let other = socket(&lab, node, SocketAddr::new(addresses.ipv4.into(), 7003));
         reaches(&sender, &other);
@@ -234,7 +235,7 @@ fn a_crash_of_up_halfway_leaves_nothing_after_down() {
             namespace::processes(&nodes),
         )
     };
-    // The multicast router and three key servers run.
+    // Wait until the multicast router and three key servers are running.
     wait_until("the key servers", || idle().0 >= 1 && idle().1.len() == 3);
     up.kill().expect("kill");
     up.wait().expect("wait");
@@ -307,7 +308,7 @@ fn down_finds_a_lab_whose_record_was_lost() {
     });
     up.kill().expect("kill");
     up.wait().expect("wait");
-    // What `up` started may be writing there at this moment.
+    // Retry, because processes started by `lab up` may still be writing to the directory.
     wait_until("its record to be lost", || {
         std::fs::remove_dir_all(lab.0.directory()).is_ok()
     });

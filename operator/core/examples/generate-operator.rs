@@ -1,4 +1,4 @@
-//! Writes the operator's roles as a template of the Helm chart, and the page that explains them.
+//! Generates the Helm template for the operator's RBAC roles and the matching reference page.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -17,13 +17,13 @@ fn main() -> std::io::Result<()> {
     fs::write(root.join("docs/reference/rbac.md"), page())
 }
 
-/// One role with its binding.
+/// A Role or ClusterRole to render together with its binding.
 struct Role<'a> {
     cluster: bool,
     name: &'a str,
-    /// Template expression of the namespace; only for a Role.
+    /// Template expression for the namespace. Unused for a ClusterRole.
     namespace: &'a str,
-    /// Name of the variable that holds the chart's root.
+    /// Template variable that holds the chart's root context: `.` or `$`.
     root: &'a str,
     rules: String,
 }

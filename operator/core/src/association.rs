@@ -1,4 +1,5 @@
-//! The status of a SecurityAssociation: whether its group took it, and why not.
+//! Computes the status of a SecurityAssociation: whether its group accepted it and, if not, the
+//! reason.
 
 use crds::policy::{Action, GroupPolicy};
 use crds::v1alpha1::{AcceptedBy, SecurityAssociation, SecurityAssociationStatus};
@@ -10,22 +11,23 @@ use crate::group::name;
 use crate::policy::revision;
 use crate::rejection::Rejection;
 
-/// The group took it into its policy.
+/// Condition type: the SecurityAssociation is part of its group's policy.
 pub const ACCEPTED: &str = "Accepted";
 
-/// What became of it.
+/// The result of validating a SecurityAssociation.
 #[derive(Clone, Debug)]
 pub enum Outcome<'a> {
-    /// It is part of this policy; with what is odd about it.
+    /// The SecurityAssociation is part of `policy`, possibly with warnings.
     Accepted {
         policy: &'a GroupPolicy,
-        /// Rules of it that never match.
+        /// Warnings about rules of the SecurityAssociation, such as rules that never match.
         warnings: Vec<String>,
     },
     Rejected(&'a Rejection),
-    /// It has a rule between members, which the members that the message names would ignore.
+    /// The SecurityAssociation has a `between: Members` rule that outdated members would ignore.
+    /// The message lists those members.
     MembersTooOld(String),
-    /// Its group as a whole is not served.
+    /// The referenced group was rejected as a whole.
     GroupNotServed(&'a Rejection),
 }
 
@@ -95,7 +97,8 @@ pub fn status(
     }
 }
 
-/// What is to be told when it is refused, or for another reason than `before`.
+/// Returns an Event if the SecurityAssociation is newly rejected, or is rejected for a different
+/// reason than in `before`.
 pub fn notice(
     before: Option<&SecurityAssociationStatus>,
     after: &SecurityAssociationStatus,
@@ -111,7 +114,8 @@ fn refuse(findings: &mut Vec<Finding>, rejection: &Rejection, message: String) {
     let message = format!("{}: {message}", rejection.field);
     findings.push(Finding::new(READY, false, reason, message.clone()));
     findings.push(Finding::new(ACCEPTED, false, reason, message.clone()));
-    // Another object may come or change; only these never do by themselves.
+    // Only an invalid reference sets `Stalled`. Other rejections may clear when another object is
+    // created or changed.
     if rejection.is_of_reference() {
         findings.push(Finding::new(STALLED, true, "InvalidReference", message));
     }

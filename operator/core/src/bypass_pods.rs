@@ -1,4 +1,5 @@
-//! Pods that a member talks to unencrypted: first labels, then addresses, then flows as they stand in its configuration.
+//! Resolves `bypassPods`, the pods that a member reaches unencrypted: from label selectors to pod
+//! addresses to flows in the member's configuration.
 
 use std::net::IpAddr;
 
@@ -9,19 +10,20 @@ use kube::core::SelectorExt;
 use crate::labels;
 pub use crate::labels::Labels;
 
-/// Most networks that one flow becomes. Each is a rule in the pod's kernel.
+/// Maximum number of networks that one flow expands to. Each network becomes a kernel rule in the
+/// pod.
 pub(crate) const MOST_NETWORKS: usize = 256;
 
-/// Pods of one namespace, as the API server is asked for them.
+/// An API server query for pods in one namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Question {
     pub namespace: String,
-    /// The label selector; empty for all of its pods.
+    /// The label selector. An empty selector matches all pods in the namespace.
     pub selector: String,
 }
 
-/// What must be asked to find the other ends of `flow`, of a GroupMember in the namespace `own`. `namespaces` are all that
-/// there are, with their labels.
+/// Returns the queries that find the peer pods of `flow` for a GroupMember in `own_namespace`.
+/// `namespaces` lists all namespaces with their labels.
 pub fn questions<'a>(
     flow: &PodFlow,
     own: &str,
@@ -46,7 +48,7 @@ pub fn questions<'a>(
     }
 }
 
-/// The flow as it would be towards everybody.
+/// Converts `flow` to a `Flow` with the same protocol and ports that matches any address.
 pub fn without_pods(flow: &PodFlow) -> Flow {
     Flow {
         name: flow.name.clone(),
@@ -60,8 +62,11 @@ pub fn without_pods(flow: &PodFlow) -> Flow {
     }
 }
 
-/// The GroupMember with the flows of `bypassPods` written out at the end of `bypass`. `ends` has the addresses of the other
-/// pods of each, in order; one without any gives no flow.
+/// Returns a copy of the GroupMember with its `bypassPods` flows resolved to addresses and appended
+/// to `bypass`.
+///
+/// `peers` holds the peer pod addresses of each `bypassPods` entry, in order. An entry without
+/// addresses produces no flow.
 pub fn written_out(member: &GroupMember, ends: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
@@ -71,7 +76,7 @@ pub fn written_out(member: &GroupMember, ends: &[Vec<IpAddr>]) -> GroupMember {
         networks.truncate(MOST_NETWORKS);
         let networks = networks.into_iter().enumerate();
         networks.map(|(number, network)| Flow {
-            // No name that a user may write has a dot.
+            // User-defined names cannot contain a dot, so the generated name cannot collide.
             name: format!("{}.{number}", flow.name),
             destination: Some(Cidr(network.to_string())),
             ..without_pods(flow)

@@ -1,24 +1,25 @@
-//! Conditions of a resource: what changed keeps its time, what is true of nothing any more goes.
+//! Builds status conditions. A condition keeps its transition time while its status is unchanged,
+//! and conditions that no longer apply are dropped.
 
 use crds::v1alpha1::LONGEST_MESSAGE;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-/// Everything about the object is in order.
+/// Condition type: the object is fully reconciled and healthy.
 pub const READY: &str = "Ready";
-/// The operator is on the way to what the object asks for.
+/// Condition type: the operator is working towards the object's desired state.
 pub const RECONCILING: &str = "Reconciling";
-/// The operator cannot get there, and trying again does not help.
+/// Condition type: the operator cannot reach the desired state, and retrying will not help.
 pub const STALLED: &str = "Stalled";
-/// The operator was told to leave the object alone.
+/// Condition type: a user has paused reconciliation of the object.
 pub const PAUSED: &str = "Paused";
-/// The object's migration is complete.
+/// Condition type: the object's migration is complete.
 pub const MIGRATED: &str = "Migrated";
 /// The reason of [`STALLED`] and [`MIGRATED`] after a failure during a migration.
 pub const MIGRATION_FAILED: &str = "MigrationFailed";
 /// The reason of [`PAUSED`] if only the migration is paused.
 pub const MIGRATION_PAUSED: &str = "MigrationPaused";
 
-/// Whether a condition holds.
+/// The `status` field of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holds {
     True,
@@ -42,13 +43,13 @@ impl From<bool> for Holds {
     }
 }
 
-/// What is to be said about one aspect.
+/// The new value of a condition, without its transition time and generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The aspect, such as [`READY`].
+    /// The condition type, such as [`READY`].
     pub kind: &'static str,
     pub holds: Holds,
-    /// Why, in one CamelCase word of the documented list.
+    /// One of the documented CamelCase condition reasons.
     pub reason: &'static str,
     pub message: String,
 }
@@ -69,7 +70,8 @@ impl Finding {
     }
 }
 
-/// The findings as conditions. `lastTransitionTime` is kept where the status of a condition is as it was in `previous`.
+/// Converts `updates` into conditions. A condition keeps its `lastTransitionTime` if its status is
+/// the same as in `previous`.
 pub fn conditions(
     findings: &[Finding],
     previous: &[Condition],
@@ -96,7 +98,8 @@ pub fn conditions(
         .collect()
 }
 
-/// As much of a message as the API server takes: with a longer one it refuses the whole status.
+/// Truncates a condition message to the API server's limit. A longer message would cause the whole
+/// status update to be rejected.
 fn cut(message: &str) -> String {
     const MORE: &str = " … (cut)";
     if message.chars().count() <= LONGEST_MESSAGE {
@@ -110,7 +113,8 @@ pub fn find<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a Condition
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// The condition of that kind in `after`, if its status is `status` and in `before` it was not, or for another reason.
+/// Returns the condition of type `kind` in `after` if it has `status` and its status or reason
+/// differs from `before`.
 pub fn turned<'a>(
     before: &[Condition],
     after: &'a [Condition],
@@ -123,18 +127,18 @@ pub fn turned<'a>(
     (!known).then_some(is)
 }
 
-/// Whether the condition of that kind is there and true.
+/// Returns whether the condition of type `kind` exists and is `True`.
 pub fn holds(conditions: &[Condition], kind: &str) -> bool {
     find(conditions, kind).is_some_and(|condition| condition.status == "True")
 }
 
-/// `time` without its fraction of a second, which the API server does not keep.
+/// Truncates `time` to whole seconds, the precision that the API server stores.
 pub fn whole_seconds(time: &Time) -> Time {
     let seconds = k8s_openapi::jiff::Timestamp::from_second(time.0.as_second());
     seconds.map_or_else(|_| time.clone(), Time)
 }
 
-/// A point in time from milliseconds of UNIX time, in whole seconds.
+/// Converts Unix milliseconds to a `Time`, truncated to whole seconds.
 pub fn time_from_millis(milliseconds: u64) -> Option<Time> {
     let seconds = i64::try_from(milliseconds / 1000).ok()?;
     let time = k8s_openapi::jiff::Timestamp::from_second(seconds).ok()?;

@@ -1,52 +1,53 @@
-//! Events that the operator writes about users' objects.
+//! Kubernetes Events that the operator emits for user-created objects.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-/// Why an Event is written about a user's object.
+/// The reason of an Event about a user-created object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The operator cannot do what a group asks for.
+    /// The operator cannot bring a group to its desired state.
     GroupStalled,
-    /// A migration holds or was rolled back.
+    /// A migration was halted or rolled back after a failure.
     MigrationFailed,
-    /// Pods that a GroupMember chooses have no sidecar.
+    /// Pods selected by a GroupMember have no sidecar.
     NotInjected,
-    /// The policy is refused.
+    /// The group policy was rejected.
     PolicyRejected,
-    /// There is a primary key server for the first time.
+    /// The group's first primary key server was elected.
     PrimaryElected,
-    /// Another key server is primary.
+    /// A different key server became the primary.
     PrimaryMoved,
-    /// Fewer than a majority of the key servers work together.
+    /// The key servers lost their Raft quorum.
     QuorumLost,
-    /// A majority does again.
+    /// The key servers regained their Raft quorum.
     QuorumRestored,
-    /// The operator was told to leave the group alone.
+    /// A user paused reconciliation of the group.
     ReconciliationPaused,
-    /// It looks after it again.
+    /// Reconciliation of the group has resumed.
     ReconciliationResumed,
     /// Not every member acknowledged a rekey.
     RekeyIncomplete,
-    /// Keys were not changed in time.
+    /// A scheduled rekey did not happen in time.
     RekeyOverdue,
-    /// Somebody asked for a rekey, and it was made.
+    /// A manually requested rekey was performed.
     RekeyRequestHandled,
     /// Members were sent new keys.
     RekeySent,
-    /// A SecurityAssociation or GroupMember is refused.
+    /// A SecurityAssociation or GroupMember was rejected.
     ResourceRefused,
-    /// The key that should sign rekeys is not there.
+    /// The rekey signing key is not available.
     SigningKeyNotReady,
-    /// Another key signs rekeys.
+    /// The rekey signing key was replaced.
     SigningKeyRotated,
-    /// Pods that a GroupMember chooses send unencrypted, since no rule has their addresses.
+    /// Pods selected by a GroupMember send unencrypted traffic because no rule covers their
+    /// addresses.
     TrafficInClear,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     pub reason: Reason,
-    /// What the operator was doing, in one word.
+    /// The Event's `action` field: one word for the operation that the operator was performing.
     pub action: &'static str,
     pub note: String,
 }
@@ -60,7 +61,7 @@ impl Notice {
         }
     }
 
-    /// What a condition says.
+    /// Creates an event whose note is the reason and message of `condition`.
     pub(crate) fn of(reason: Reason, action: &'static str, condition: &Condition) -> Self {
         let note = format!("{}: {}", condition.reason, condition.message);
         Self::new(reason, action, note)

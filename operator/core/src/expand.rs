@@ -1,4 +1,5 @@
-//! One rule of a resource as the rules of a policy: the rule itself, and the one for the way back.
+//! Expands a SecurityAssociation rule into policy rules: the rule itself and its mirror for the
+//! reverse direction.
 
 use crds::policy::{MEMBERS, Rule};
 use crds::v1alpha1::{Between, Mirror, Protocol, TrafficRule};
@@ -6,11 +7,15 @@ use ipnet::IpNet;
 
 use crate::flow::{self, ValueError};
 
-/// What the name of a rule for the way back ends with. No name a user may write has a dot.
+/// Name suffix of mirror rules. User-defined names cannot contain a dot, so mirror names cannot
+/// collide.
 const MIRROR_SUFFIX: &str = ".mirror";
 
-/// Returns the rule, and the rule for the way back where it needs one. A rule between members becomes one for each IP version.
-/// Errors: The field at fault, and what is wrong; only for objects that never passed admission.
+/// Returns the policy rule for `rule`, plus its reverse-direction mirror if needed. A
+/// `between: Members` rule is expanded once per IP version.
+///
+/// # Errors
+/// Returns the name of the invalid field and the cause. Objects that passed admission never fail.
 pub fn both_ways(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
     let Some(Between::Members) = rule.between else {
         let source = flow::prefix(&rule.source).map_err(|error| ("source", error))?;
@@ -47,7 +52,7 @@ fn mirrored(
     };
     let differs =
         there.source != there.destination || there.source_ports != there.destination_ports;
-    // Nobody answers from a multicast address.
+    // A multicast address is never a source, so multicast rules need no mirror.
     let multicast = there.destination.network().is_multicast();
     if rule.mirror == Mirror::Disabled || !differs || multicast {
         return Ok(vec![there]);
@@ -63,7 +68,7 @@ fn mirrored(
     Ok(vec![there, back])
 }
 
-/// Whether every packet that fits `inner` fits `outer` as well.
+/// Returns whether every packet that matches `inner` also matches `outer`.
 pub fn covers(outer: &Rule, inner: &Rule) -> bool {
     outer
         .protocol
@@ -74,7 +79,8 @@ pub fn covers(outer: &Rule, inner: &Rule) -> bool {
         && covers_ports(&outer.destination_ports, &inner.destination_ports)
 }
 
-/// Whether each range of `inner` lies in one of `outer`. No range at all stands for every port.
+/// Returns whether each range in `inner` is contained in a range in `outer`. An empty list means
+/// all ports.
 pub fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
     let within = |&(low, high): &(u16, u16)| {
         outer
@@ -84,7 +90,7 @@ pub fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
     outer.is_empty() || (!inner.is_empty() && inner.iter().all(within))
 }
 
-/// Whether some packet fits both.
+/// Returns whether any packet matches both rules.
 pub fn overlap(one: &Rule, other: &Rule) -> bool {
     let protocols = match (one.protocol, other.protocol) {
         (Some(one), Some(other)) => one == other,

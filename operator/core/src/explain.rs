@@ -1,11 +1,11 @@
-//! What a group's policy does with a packet, and because of which rule.
+//! Explains how a group policy treats a packet and which rule decides.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 
-/// A packet, by what rules compare.
+/// The packet header fields that policy rules match on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
     pub source: IpAddr,
@@ -16,7 +16,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// The flow of the answers: source and destination exchanged.
+    /// Returns the flow in the reverse direction, with source and destination swapped.
     pub fn back(&self) -> Self {
         Self {
             source: self.destination,
@@ -27,23 +27,23 @@ impl Flow {
     }
 }
 
-/// What becomes of a packet.
+/// The result of looking up a packet in a group policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer<'a> {
-    /// The first rule that fits it, and the association that rule is in.
+    /// The first rule that matches the packet, and the SecurityAssociation that contains the rule.
     Rule {
-        /// Name of the association.
+        /// Name of the SecurityAssociation that contains the rule.
         association: &'a str,
         rule: &'a Rule,
     },
-    /// No rule fits it, but this one fits its way back: the mirror is missing.
+    /// No rule matches the packet, but a permit rule matches the reverse direction.
     MissingMirror {
-        /// Name of the association.
+        /// Name of the SecurityAssociation that contains the rule.
         association: &'a str,
-        /// The rule of the other way.
+        /// The rule that matches the reverse direction.
         rule: &'a Rule,
     },
-    /// No rule fits it.
+    /// No rule matches the packet.
     NoRule,
 }
 
@@ -68,7 +68,7 @@ impl fmt::Display for Answer<'_> {
     }
 }
 
-/// Rules in the order in which they are compared, each with the name of its association.
+/// Returns the rules in evaluation order, each with the name of its SecurityAssociation.
 pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
@@ -79,7 +79,8 @@ pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
     named.collect()
 }
 
-/// Explains what `policy` does with a packet. A member's own list, which comes first, is not part of it.
+/// Looks up `flow` in `policy`. Ignores a member's local bypass list, which takes precedence over
+/// the group policy.
 pub fn explain<'a>(policy: &'a GroupPolicy, flow: &Flow) -> Answer<'a> {
     let rules = rules_in_order(policy);
     let first = |flow: &Flow| rules.iter().copied().find(|(_, rule)| fits(rule, flow));

@@ -1,4 +1,4 @@
-//! Sums up the unencrypted flows that the pods of a GroupMember report.
+//! Aggregates the unencrypted flows that the pods of a GroupMember report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::group_member::pods::workload;
 
-/// A status in which only the times have changed is written at most this often.
+/// Minimum interval between status updates that change only timestamps.
 const REFRESH_SECONDS: i64 = 50;
 
-/// Returns the status for `pods`, each with its report and the age of that report. Returns `None` if no pod reports.
+/// Returns the status for `pods`, each with its report and the age of that report. Returns `None`
+/// if no pod reports.
 pub fn status<'a>(
     pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a Report, Duration)>)>,
     previous: Option<&ExposureStatus>,

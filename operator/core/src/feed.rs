@@ -1,4 +1,5 @@
-//! The operator's side of the feed ([`crds::feed`]): what a group's members learn about the cluster, and when a new pod may start.
+//! The operator's side of the feed ([`crds::feed`]). The feed publishes cluster state to a group's
+//! members and signals when a new pod may start.
 
 mod topic;
 
@@ -19,13 +20,13 @@ use crate::{fingerprint, labels};
 
 pub use topic::{PodState, Subscriber, Topic};
 
-/// The objects that the feeds of all groups are made from.
+/// The cluster state from which the feeds of all groups are built.
 #[derive(Debug, Default)]
 pub struct Cluster {
     pub namespaces: BTreeMap<String, Namespace>,
     /// The addresses of all nodes.
     pub nodes: BTreeSet<IpAddr>,
-    /// The networks of cluster IPs. Empty unless all Services are known.
+    /// The Service CIDRs. Empty unless the operator knows all Services.
     pub service_networks: BTreeSet<IpNet>,
 }
 
@@ -34,11 +35,12 @@ pub struct Cluster {
 pub struct Namespace {
     pub pods: Vec<RosterPod>,
     pub services: Vec<FeedService>,
-    /// If set, a topic skips the pods for as long as it stays the same.
+    /// Revision of `pods`. If set, a `Topic` skips reprocessing the pods while the revision is
+    /// unchanged.
     pub revision: Option<u64>,
 }
 
-/// A pod that has a member and has not ended.
+/// A member pod that has not terminated.
 #[derive(Clone, Debug, Default)]
 pub struct RosterPod {
     pub uid: String,
@@ -46,16 +48,20 @@ pub struct RosterPod {
     pub name: String,
     pub is_terminating: bool,
     pub node: String,
-    /// Empty until the kubelet has reported them.
+    /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
-    /// The groups that its GroupMembers name, as `NAMESPACE/NAME`, whether or not they allow its namespace. So the pods of a
-    /// withdrawn namespace are cut off, and are not sent unencrypted packets. Each has the pod's step in that group.
+    /// The groups (`NAMESPACE/NAME`) that the pod's GroupMembers reference, each with the pod's
+    /// migration step.
+    ///
+    /// Includes groups that do not allow the pod's namespace. Pods of a namespace whose access was
+    /// withdrawn therefore lose connectivity instead of being sent unencrypted packets.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, Port)>,
 }
 
 impl RosterPod {
-    /// Returns `None` for a pod that is on no roster. `members` are the GroupMembers of its namespace.
+    /// Builds the roster entry for `pod`, or returns `None` if the pod belongs on no roster.
+    /// `members` are the GroupMembers of the pod's namespace.
     pub fn new(pod: &Pod, members: &Selectors<'_>) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let is_member = labels::role(&pod.metadata) == Some(labels::MEMBER);
@@ -83,8 +89,8 @@ impl RosterPod {
     }
 }
 
-/// Returns the host ports of a pod at the addresses of its node. A `hostIP` that is not among these is ignored, because the
-/// author of a pod can write any address there.
+/// Returns the pod's host ports on its node's addresses. A `hostIP` that is not a node address is
+/// ignored, because a pod author can set any address there.
 fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
     let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
     let declared = containers(pod).flat_map(|it| &it.ports).flatten();
@@ -120,8 +126,8 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
 }
 
 impl Cluster {
-    /// Returns the items of a group with the roster `members`, and its ports apart from them. `participants` are the namespaces
-    /// that take part in it.
+    /// Returns the feed items and, separately, the Service ports for a group whose roster is
+    /// `members`. `participants` are the namespaces that participate in the group.
     fn items(
         &self,
         members: BTreeSet<IpAddr>,

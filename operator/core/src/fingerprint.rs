@@ -1,20 +1,20 @@
-//! Short names of content: equal content has equal names on every machine and in every version of the operator.
+//! Content fingerprints that are stable across machines and operator versions.
 
 use serde::Serialize;
 
-/// The FNV-1a hash (draft-eastlake-fnv, 64 bits) of the content's JSON, as 16 hexadecimal digits. It tells versions
-/// apart and protects nothing.
+/// Returns the 64-bit FNV-1a hash (draft-eastlake-fnv) of the JSON encoding of `content`, as 16 hex
+/// digits. The hash detects changes and is not cryptographic.
 ///
 /// # Panics
-/// When `content` has a map with keys that are no strings, which no type of ours has.
+/// Panics if `content` contains a map with non-string keys. No type in this project does.
 pub fn of(content: &(impl Serialize + ?Sized)) -> String {
     format!("{:016x}", number(content))
 }
 
-/// The same as a number.
+/// Returns the 64-bit FNV-1a hash of the JSON encoding of `content`.
 ///
 /// # Panics
-/// As [`of`].
+/// Panics under the same condition as [`hash_hex`].
 pub fn number(content: &(impl Serialize + ?Sized)) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -28,7 +28,8 @@ pub fn number(content: &(impl Serialize + ?Sized)) -> u64 {
 mod tests {
     #[test]
     fn names_are_those_of_the_published_hash() {
-        // FNV-1a of the three octets `"a"` computed by hand from its definition: offset basis, then xor and multiply.
+        // FNV-1a of the three bytes `"a"` computed by hand from its definition: offset basis, then
+        // xor and multiply.
         let octets = [0x22_u8, 0x61, 0x22];
         let expected = octets
             .iter()

@@ -1,10 +1,10 @@
-//! Words of the resources in the numbers of IP: protocols, prefixes, ports.
+//! Converts the protocols, prefixes and ports in custom resources to their numeric form.
 
 use crds::member_config::{FlowEntry, Ports, Protocol as IpProtocol};
 use crds::v1alpha1::{Cidr, Flow, PortRange, Protocol};
 use ipnet::IpNet;
 
-/// A value that no admission rule lets through; the field is named by the caller.
+/// An invalid value that admission would have rejected. The caller adds the field name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
     #[error("`{0}` must be a CIDR without host bits, for example '10.0.0.0/8'")]
@@ -13,7 +13,7 @@ pub enum ValueError {
     Ports(String),
 }
 
-/// The IP protocol number (IANA protocol-numbers); `None` for any.
+/// Returns the IANA IP protocol number, or `None` for any protocol.
 pub fn protocol_number(protocol: Protocol, number: Option<i32>) -> Option<u8> {
     match protocol {
         Protocol::Any => number.and_then(|number| u8::try_from(number).ok()),
@@ -27,8 +27,10 @@ pub fn protocol_number(protocol: Protocol, number: Option<i32>) -> Option<u8> {
     }
 }
 
-/// The flow as an entry of `bypass` or `allowClear` in a member's configuration.
-/// Errors: A value that admission would have refused.
+/// Converts `flow` to a `bypass` or `allowClear` entry of a member's configuration.
+///
+/// # Errors
+/// Fails on a value that admission would have rejected.
 pub fn entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
     let network = |network: &Option<Cidr>| network.as_ref().map(prefix).transpose();
     let ports = |ranges: &[PortRange]| -> Result<Vec<Ports>, ValueError> {
@@ -45,7 +47,7 @@ pub fn entry(flow: &Flow) -> Result<FlowEntry, ValueError> {
     })
 }
 
-/// A prefix without host bits.
+/// Parses a CIDR prefix. Fails if host bits are set.
 pub fn prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
     cidr.0
         .parse::<IpNet>()
@@ -54,7 +56,7 @@ pub fn prefix(cidr: &Cidr) -> Result<IpNet, ValueError> {
         .ok_or_else(|| ValueError::Prefix(cidr.0.clone()))
 }
 
-/// Port ranges as people write them: `443`, `8000-8999`.
+/// Formats port ranges for display, such as `443` or `8000-8999`.
 pub fn port_words(ranges: &[(u16, u16)]) -> Vec<String> {
     ranges
         .iter()
@@ -68,7 +70,7 @@ pub fn port_words(ranges: &[(u16, u16)]) -> Vec<String> {
         .collect()
 }
 
-/// Ranges of ports, both ends included.
+/// Parses port ranges into inclusive `(first, last)` pairs.
 pub fn ports(ranges: &[PortRange]) -> Result<Vec<(u16, u16)>, ValueError> {
     ranges
         .iter()

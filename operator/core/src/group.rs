@@ -1,7 +1,7 @@
-//! A group and its SecurityAssociations, judged together.
+//! Validates a group together with its SecurityAssociations.
 //!
-//! Limits that span objects cannot be admission rules. The older object keeps its place; the newer one is refused with
-//! a reason of the documented list, and everything else goes on.
+//! Admission rules cannot enforce limits that span objects. In a conflict the older object wins.
+//! The newer object is rejected with a documented reason, and all other objects are unaffected.
 
 use std::collections::BTreeMap;
 
@@ -16,31 +16,32 @@ pub use crate::rejection::{Reason, Rejection};
 use crate::sharing::namespace;
 use crate::warnings::{Object, policy_warnings};
 
-/// Permit rules that users may write for a group, over all of its SecurityAssociations.
+/// Maximum number of user-defined permit rules across all SecurityAssociations of a group.
 pub const MOST_PERMITS: usize = 100;
-/// IPsec SAs a group may have: two for each symmetric permit rule, four for a mirrored one.
+/// Maximum number of IPsec SAs in a group. A symmetric permit rule uses two SAs, and a mirrored
+/// rule uses four.
 pub const MOST_SECURITY_ASSOCIATIONS: usize = 200;
 
-/// A group with the SecurityAssociations that were accepted, by order.
+/// A group with its accepted SecurityAssociations.
 #[derive(Clone, Debug)]
 pub struct ValidatedGroup<'a> {
     pub group: &'a GetVpnGroup,
-    /// Accepted objects, the lowest `order` first.
+    /// The accepted SecurityAssociations, sorted by ascending `order`.
     pub associations: Vec<&'a SecurityAssociation>,
-    /// Objects that were not accepted.
+    /// One entry for each rejected SecurityAssociation.
     pub rejections: Vec<Rejection>,
-    /// Objects that were accepted although something about their rules deserves a look: name and message.
+    /// Warnings about the rules of accepted SecurityAssociations, as `(object name, message)`.
     pub warnings: Vec<(String, String)>,
 }
 
-/// Rules of one object, with those for the way back.
+/// A SecurityAssociation with its rules expanded to include the mirror rules.
 struct Expanded<'a> {
     association: &'a SecurityAssociation,
-    /// For each rule as written, what it becomes.
+    /// The policy rules generated from each rule in the spec.
     rules: Vec<Vec<Rule>>,
 }
 
-/// What the accepted objects use of the group's limits.
+/// Counts of the accepted rules and SAs, for checking against the group's limits.
 #[derive(Clone, Copy, Default)]
 struct Used {
     permits: usize,
@@ -48,9 +49,11 @@ struct Used {
     entries: usize,
 }
 
-/// Judges `group` with those of `associations` that name it. Order of age decides conflicts; objects without a
-/// creation time (files) count in the order given.
-/// Errors: What keeps the whole group from being served; objects that are refused alone are in
+/// Validates `group` with the `associations` that reference it. The older object wins a conflict.
+/// Objects without a creation timestamp (loaded from files) are ranked in the given order.
+///
+/// # Errors
+/// Returns the rejections that invalidate the whole group. Rejections of individual objects are in
 /// [`ValidatedGroup::rejections`].
 pub fn validate<'a>(
     group: &'a GetVpnGroup,
@@ -70,7 +73,8 @@ pub fn validate<'a>(
         .into_iter()
         .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
         .collect();
-    // A stable sort: files keep their order, objects of a cluster are sorted by age.
+    // The sort is stable, so objects from files keep their order. Objects from a cluster are sorted
+    // by age.
     candidates.sort_by_cached_key(|association| age(&association.metadata));
     let mut validated = ValidatedGroup {
         group,
@@ -99,7 +103,8 @@ pub fn validate<'a>(
     Ok(validated)
 }
 
-/// A key server is never a member: it must not be declared one either.
+/// Rejects a group whose key server pods are annotated as members. A key server can never be a
+/// member.
 fn key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     let annotations = &group.spec.key_servers.as_ref()?.pod_metadata.annotations;
     let named = annotations.get(labels::GROUP_MEMBERS)?;
@@ -111,18 +116,18 @@ fn key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     Some(group.refuse(field, Reason::InvalidValue, message))
 }
 
-/// Whether an object with this metadata that refers to `name` means `group`.
+/// Returns whether a reference to `name`, in the object with `metadata`, resolves to `group`.
 pub(crate) fn names_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup) -> bool {
     group.metadata.name.as_deref() == Some(name) && same_namespace(metadata, &group.metadata)
 }
 
-/// Whether two objects are in one namespace.
+/// Returns whether two objects are in the same namespace.
 pub(crate) fn same_namespace(one: &ObjectMeta, other: &ObjectMeta) -> bool {
     namespace(one) == namespace(other)
 }
 
-/// What objects are sorted by to find the older of two: their creation, then their name. Objects of a file have
-/// neither here, and so keep their order.
+/// Returns a sort key that orders objects by creation time, then by name. Returns `None` for
+/// objects loaded from files, which therefore keep their order.
 pub(crate) fn age(metadata: &ObjectMeta) -> Option<(impl Ord + use<>, String)> {
     let created = metadata.creation_timestamp.clone()?;
     Some((created.0, name(metadata)))
@@ -132,7 +137,8 @@ pub(crate) fn name(metadata: &ObjectMeta) -> String {
     metadata.name.clone().unwrap_or_default()
 }
 
-/// What an object becomes and what is used with it, if it fits beside those accepted already.
+/// Validates `association` against the SecurityAssociations that are already `accepted`. Returns
+/// its expanded rules and the updated `usage`.
 fn judge<'a>(
     group: &GetVpnGroup,
     association: &'a SecurityAssociation,
@@ -200,7 +206,8 @@ fn judge<'a>(
     Ok((Expanded { association, rules }, used))
 }
 
-/// A key must outlive the change to it and from it, and not the key that protects rekeys.
+/// Checks that the TEK lifetime is longer than the rekey delays and does not exceed the KEK
+/// lifetime.
 fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Result<(), Rejection> {
     let (traffic, rekey) = (&group.spec.traffic, &group.spec.rekey);
     let lifetime = association
@@ -236,7 +243,8 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
     Ok(())
 }
 
-/// Takes over, by order, the objects of which at least one Permit can match, and notes rules that never match.
+/// Adds to `validated`, in order, each SecurityAssociation with at least one permit rule that can
+/// match, and rejects the rest. Records a warning for each shadowed rule.
 fn keep_reachable<'a>(validated: &mut ValidatedGroup<'a>, accepted: BTreeMap<i32, Expanded<'a>>) {
     let mut before: Vec<(String, Rule)> = Vec::new();
     let mut taken = Vec::new();

@@ -1,4 +1,4 @@
-//! Labels and annotations on our objects and on those of users.
+//! Labels and annotations on operator-managed and user-created objects.
 
 use std::collections::BTreeMap;
 
@@ -7,128 +7,130 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crds::v1alpha1::{LabelOperator, LabelSelector};
 use kube::core::{Expression, Selector};
 
-/// Label: the part a pod plays, [`KEY_SERVER`] or [`MEMBER`]. The operator watches pods that have it and no others.
+/// Pod label with the pod's role, such as [`KEY_SERVER`] or [`MEMBER`]. The operator watches only
+/// pods with this label.
 pub const ROLE: &str = "getvpn.dev/role";
 
-/// Value of [`ROLE`] of a key server.
+/// The [`ROLE`] value for key server pods.
 pub const KEY_SERVER: &str = "key-server";
 
-/// Value of [`ROLE`] of a pod with a sidecar; the injector sets it.
+/// The [`ROLE`] value that the webhook sets on injected pods.
 pub const MEMBER: &str = "member";
 
 /// Label: the group an object belongs to.
 pub const GROUP: &str = "getvpn.dev/group";
 
-/// Prefix of the labels that name the GroupMembers of a pod, one each, with an empty value; the injector sets them.
+/// Prefix of the pod labels that name the pod's GroupMembers. The webhook sets one label with an
+/// empty value per GroupMember.
 pub const MEMBERSHIP_PREFIX: &str = "member.getvpn.dev/";
 
-/// Value of [`ROLE`] of a pod that a GroupMember chooses and that can have no sidecar; the injector sets it, so that
-/// such pods are counted.
+/// The [`ROLE`] value for a selected pod that cannot have a sidecar. The webhook sets it so that
+/// the operator can count such pods.
 pub const OUTSIDER: &str = "outsider";
 
-/// Label of a namespace: with the value [`ENABLED`], pods in it get sidecars.
+/// Namespace label that enables sidecar injection when set to [`ENABLED`].
 pub const INJECTION: &str = "getvpn.dev/injection";
 
-/// Value of [`INJECTION`].
+/// The [`INJECTION`] value that enables injection.
 pub const ENABLED: &str = "enabled";
 
-/// Value of [`INJECTION`]: like [`ENABLED`], and the operator adds the namespace to the default group.
+/// The [`INJECTION`] value that enables injection and also adds the namespace to the default group.
 pub const PROTECT: &str = "protect";
 
 /// Label of a namespace: the level that Pod Security Admission enforces.
 pub const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
-/// Label of a pod: with the value [`DISABLED`] it gets no sidecar, whatever else is said.
+/// Pod label that disables injection when set to [`DISABLED`], overriding all other settings.
 pub const INJECT: &str = "getvpn.dev/inject";
 
-/// Value of [`INJECT`].
+/// The [`INJECT`] value that opts a pod out of injection.
 pub const DISABLED: &str = "disabled";
 
-/// Annotation of a pod with a sidecar: what was put in, as JSON.
+/// Pod annotation with a JSON record of the injection.
 pub const INJECTED: &str = "getvpn.dev/injected";
 
-/// Annotation of a pod by which Cluster Autoscaler takes its node away although the pod has these local volumes: their names,
-/// separated by commas.
+/// Pod annotation with the comma-separated local volumes that must not stop Cluster Autoscaler from
+/// removing the node.
 pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
-/// Annotation of a pod: names of GroupMembers, separated by commas.
+/// Pod annotation with the comma-separated names of the pod's GroupMembers.
 pub const GROUP_MEMBERS: &str = "getvpn.dev/group-members";
 
 /// Annotation of a group or a GroupMember: a new value restarts a migration that was rolled back.
 pub const RETRY_REQUESTED: &str = "getvpn.dev/retry-requested-at";
 
-/// Annotation of a resource: `paused` keeps the operator from changing anything for it.
+/// Annotation that pauses reconciliation of a resource when set to `paused`.
 pub const RECONCILE: &str = "getvpn.dev/reconcile";
 
-/// Value of [`RECONCILE`].
+/// The [`RECONCILE`] value that pauses reconciliation.
 pub const PAUSED: &str = "paused";
 
-/// Annotation of a GroupMember for a machine: [`NOBODY`] says that it is meant to be out of reach before its first
-/// registration.
+/// Annotation on a gateway's or VM's GroupMember. [`NO_MANAGEMENT_ACCESS`] confirms that the
+/// machine is intentionally unreachable before its first registration.
 pub const MANAGEMENT_ACCESS: &str = "getvpn.dev/management-access";
 
-/// Value of [`MANAGEMENT_ACCESS`].
+/// The [`MANAGEMENT_ACCESS`] value that suppresses the lockout warning.
 pub const NOBODY: &str = "none";
 
-/// Annotation of a GetVpnGroup: every new value makes one rekey.
+/// GetVpnGroup annotation that triggers one rekey for each new value.
 pub const REKEY_REQUESTED: &str = "getvpn.dev/rekey-requested-at";
 
-/// Annotation of a pod template and of its pods: names the content of the template, so that pods of an older one are
-/// found.
+/// Annotation with the hash of a pod template, set on the template and its pods to detect outdated
+/// pods.
 pub const TEMPLATE_HASH: &str = "getvpn.dev/template-hash";
 
-/// Finalizer of a GetVpnGroup: the private keys of its authorities are removed with it.
+/// GetVpnGroup finalizer that ensures the group's CA private keys are deleted with the group.
 pub const FINALIZER: &str = "getvpn.dev/authority";
 
 /// Field manager of everything the operator applies.
 pub const MANAGER: &str = "getvpn-operator";
 
-/// Field manager of status.
+/// Field manager for status updates.
 pub const STATUS_MANAGER: &str = "getvpn-operator/status";
 
-/// Labels by their names.
+/// A map from label keys to values.
 pub type Labels = BTreeMap<String, String>;
 
 pub(crate) static NONE: Labels = Labels::new();
 
-/// The labels of an object.
+/// Returns an object's labels, or an empty map if it has none.
 pub fn of(object: &ObjectMeta) -> &Labels {
     object.labels.as_ref().unwrap_or(&NONE)
 }
 
-/// The value of a label of an object.
+/// Returns the value of an object's label.
 pub fn get<'a>(object: &'a ObjectMeta, label: &str) -> Option<&'a str> {
     of(object).get(label).map(String::as_str)
 }
 
-/// The value of an annotation of an object.
+/// Returns the value of an object's annotation.
 pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     object.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The part that a pod plays, if it has any: its label [`ROLE`].
+/// Returns the value of the pod's [`ROLE`] label.
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
     get(pod, ROLE)
 }
 
-/// Returns whether the webhook sees the pods of a namespace with these labels.
+/// Returns whether a namespace's labels enable the injection webhook.
 pub fn has_injection(namespace: &Labels) -> bool {
     namespace
         .get(INJECTION)
         .is_some_and(|it| it == ENABLED || it == PROTECT)
 }
 
-/// The label of membership in a GroupMember.
+/// Returns the label key that marks a pod as belonging to the GroupMember `member`.
 pub fn membership(member: &str) -> String {
     format!("{MEMBERSHIP_PREFIX}{member}")
 }
 
-/// The GroupMember of a label of membership; `None` for another label.
+/// Returns the GroupMember name in a membership label key, or `None` for any other label.
 pub fn member_of(label: &str) -> Option<&str> {
     label.strip_prefix(MEMBERSHIP_PREFIX)
 }
 
-/// Labels of every object of a group.
+/// Returns the labels that every object of `group` carries.
 pub fn of_group(group: &str) -> Labels {
     from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
@@ -137,7 +139,7 @@ pub fn of_group(group: &str) -> Labels {
     ])
 }
 
-/// Labels of objects of the operator itself.
+/// Returns the labels of the operator's own objects.
 pub fn of_operator() -> Labels {
     from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
@@ -145,12 +147,12 @@ pub fn of_operator() -> Labels {
     ])
 }
 
-/// Labels that choose the key servers of a group, and nothing else.
+/// Returns the labels that select exactly the key server pods of `group`.
 pub fn key_servers(group: &str) -> Labels {
     from_pairs(&[(GROUP, group), (ROLE, KEY_SERVER)])
 }
 
-/// Whether an object with these labels is chosen by `matchLabels`: it has all of them.
+/// Returns whether `labels` contains every key and value in `match_labels`.
 pub fn fit(labels: &Labels, match_labels: &Labels) -> bool {
     let mut wanted = match_labels.iter();
     wanted.all(|(key, value)| labels.get(key) == Some(value))

@@ -1,9 +1,10 @@
-//! Custom resources to validated group policy, pure.
+//! Converts custom resources into a validated group policy, without any I/O.
 //!
-//! [`namespace::validate`] judges all objects together, which no admission rule can, and says of each whether it is
-//! accepted; [`group::validate`] does so for one group and the SecurityAssociations that name it. [`policy::build`] turns
-//! what was accepted into the policy that the key servers take. [`member_configuration`] turns a GroupMember into what a
-//! member needs to know; [`injection`] puts the member into a pod.
+//! [`namespace::validate`] runs the cross-object checks that admission rules cannot express, and
+//! accepts or rejects each object. [`group::validate`] does the same for one group and the
+//! SecurityAssociations that reference it. [`policy::build`] converts the accepted objects into the
+//! policy for the key servers. [`member_configuration`] converts a GroupMember into a member's
+//! configuration. [`injection`] injects the member into a pod.
 
 pub mod association;
 pub mod bypass_pods;

@@ -1,8 +1,8 @@
-//! Lists that are the same in whatever order their items came, and lists in messages.
+//! Helpers for normalizing lists and for formatting lists in messages.
 
 use std::fmt::Display;
 
-/// The items in order, each once.
+/// Returns `items` sorted and deduplicated.
 pub fn distinct<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut items: Vec<T> = items.into_iter().collect();
     items.sort_unstable();
@@ -10,13 +10,14 @@ pub fn distinct<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     items
 }
 
-/// The items as text, with `separator` between them.
+/// Formats `items` and joins them with `separator`.
 pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
     let words: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     words.join(separator)
 }
 
-/// At most ten of them; `None` when there are none.
+/// Joins up to ten items with commas and appends a count of the rest. Returns `None` if `items` is
+/// empty.
 pub(crate) fn first_few(items: impl IntoIterator<Item = String>) -> Option<String> {
     const MOST: usize = 10;
     let items: Vec<String> = items.into_iter().collect();

@@ -1,4 +1,4 @@
-//! What the presets of a GroupMember mean in the place where its member runs.
+//! Expands a GroupMember's presets into flows for the environment in which the member runs.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,39 +10,40 @@ use ipnet::IpNet;
 
 use crate::lists::distinct;
 
-/// UDP port of registration through address translation.
+/// UDP port for registration with NAT traversal.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
-/// Port of name resolution.
 const DNS_PORT: u16 = 53;
 
-/// What presets stand for in the place where a member runs. A lab has none of it, and a gateway only key servers.
+/// The addresses and ports that presets expand to in a member's environment. All fields are empty
+/// in a lab, and a gateway sets only `key_servers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
-    /// Addresses of the node the member's pod runs on, from which probes come.
+    /// Addresses of the pod's node, which are the sources of kubelet probes.
     pub node_addresses: Vec<IpAddr>,
-    /// TCP ports at which the pod's containers are probed; no probe comes in when there are none.
+    /// TCP ports of the containers' probes. If empty, no probe traffic is allowed.
     pub probe_ports: Vec<u16>,
     /// The flows of [`crate::services::node_port_flows`].
     pub node_port_flows: Vec<Flow>,
-    /// Addresses of the cluster's DNS.
+    /// Addresses of the cluster's DNS servers.
     pub dns_servers: Vec<IpAddr>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
-    /// Key servers at which others may register through this member, whichever side they are on; none where it forwards for
-    /// nobody.
+    /// Key servers, on either side of this member, that other members may register with through it.
+    /// Empty if the member does not forward traffic.
     pub key_servers: Vec<SocketAddr>,
-    /// What NetworkPolicies allow the pod; none when its member does not enforce them.
+    /// The NetworkPolicy rules for the pod. `None` if its member does not enforce NetworkPolicies.
     pub network_policies: Option<NetworkPolicies>,
 }
 
-/// Flows that go unencrypted before registration, presets written out; none with `FailOpen`, which holds nothing back.
+/// Returns the flows that may pass unencrypted before registration, with presets expanded. Returns
+/// no flows for `FailOpen`, which blocks nothing.
 pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
     let spec = &member.spec;
     if spec.failure_mode == FailureMode::FailOpen {
         return Vec::new();
     }
     let fail_closed = spec.fail_closed.clone().unwrap_or_default();
-    // The member's own list comes first, as after registration.
+    // The member's `bypass` list comes first, as it does after registration.
     let mut flows = match fail_closed.local_bypass {
         LocalBypass::Include => spec.bypass.clone(),
         LocalBypass::Exclude => Vec::new(),
@@ -52,11 +53,12 @@ pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flo
     flows
 }
 
-/// The flows that a member's presets stand for. A pod keeps them unencrypted after registration as well: probes, name
-/// resolution and the API server are outside the group, whatever its rules cover. A member that fails open has all presets
-/// then.
+/// Returns the flows that the member's presets expand to.
+///
+/// A pod keeps these flows unencrypted after registration too, because the kubelet, DNS and the API
+/// server are never group members, whatever the rules cover. A fail-open member gets all presets.
 pub fn presets(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
-    // Presets are a set: their order must not show.
+    // Sort the presets, so that their order in the spec does not affect the result.
     distinct(member.spec.fail_closed.clone().unwrap_or_default().presets)
         .into_iter()
         .flat_map(|preset| expand(preset, surroundings))
@@ -69,7 +71,8 @@ pub(crate) fn admits_probes(member: &GroupMember) -> bool {
     fail_closed.presets.contains(&Preset::KubeletProbes)
 }
 
-/// The flows a preset stands for. Their names have a dot, which no name a user may write has.
+/// Returns the flows for one preset. Their names contain a dot, so they cannot collide with
+/// user-defined names.
 pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
     let ports = |ports: &[u16]| {
         ports
@@ -88,7 +91,8 @@ pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
         destination_ports: ports(to),
     };
     match preset {
-        // A flow is written as the member sends it, so this is the answer to a probe; the probe is its way back.
+        // Flows describe outbound packets, so this flow matches the probe's response. The probe
+        // itself matches in the reverse direction.
         Preset::KubeletProbes if surroundings.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
             let nodes = surroundings.node_addresses.iter().enumerate();
@@ -112,8 +116,9 @@ pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
                 .map(|(index, (server, port))| flow(index, Protocol::Tcp, Some(*server), &[*port]))
                 .collect()
         }
-        // A key server may be in front of this member or behind it. A flow is written as packets leave: registrations at
-        // the one go out, at the other they come in, and the answers go out.
+        // Flows describe outbound packets, and a key server may be on either side of this member.
+        // Allow requests to a key server outside, and responses from a key server behind the
+        // member.
         Preset::RegistrationTransit => {
             let servers = surroundings.key_servers.iter();
             let sides = servers.flat_map(|server| [(server, false), (server, true)]);
@@ -136,10 +141,12 @@ pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
     }
 }
 
-/// The port at which a member asks the key servers' Service, whose port for registrations is `registration`.
+/// Returns the port that a member uses on the key servers' Service, whose registration port is
+/// `registration`.
 ///
-/// A Service translates addresses, so that a member would go over from there to port 4500. The affinity of a Service holds for
-/// each port by itself: at the second one another key server may answer, which knows nothing of what was said at the first.
+/// A Service applies NAT, which would make the member switch to port 4500 mid-exchange. Session
+/// affinity is per port, so the switch could reach a different key server that has no state for the
+/// exchange. The member therefore starts on port 4500, unless NAT traversal is disabled.
 pub fn service_port(registration: u16, nat_traversal: NatTraversal) -> u16 {
     match nat_traversal {
         NatTraversal::Auto | NatTraversal::Required => NAT_TRAVERSAL_PORT,
@@ -156,7 +163,7 @@ fn word(preset: Preset) -> &'static str {
     }
 }
 
-/// The prefix that holds one address only.
+/// Returns the host prefix (/32 or /128) of `address`.
 fn host(address: IpAddr) -> Cidr {
     Cidr(IpNet::from(address).to_string())
 }

@@ -1,9 +1,9 @@
-//! The configuration of the member in a pod: one document, made of everything that concerns it.
+//! Builds the configuration of a pod's member from all objects that apply to the pod.
 //!
-//! Its form is that of the configuration file of a member without Kubernetes. Presets stand in it as flows of the pod that
-//! stay unencrypted, before registration and after: the probes of the pod's own node at the ports its containers declare,
-//! name resolution at port 53 of the name servers, the API server at its addresses. Nothing else leaves or enters
-//! unencrypted unless a GroupMember or the group says so.
+//! The format is the same as for a member outside Kubernetes. Presets become flows that stay
+//! unencrypted before and after registration: kubelet probes from the pod's node to the declared
+//! ports, DNS on port 53 of the name servers, and traffic to the API server's addresses. No other
+//! traffic passes unencrypted unless a GroupMember or the group allows it.
 
 mod common;
 
@@ -32,55 +32,56 @@ pub use common::{
 };
 use common::{entries, extend, group_name, host_name, is_closed, member_config};
 
-/// Key servers that a member may be given (`gm-sidecar`, `groups[].keyServers`).
+/// Maximum number of entries that `gm-sidecar` accepts in `groups[].keyServers`.
 const MOST_KEY_SERVERS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub struct PodIdentity<'a> {
     pub name: &'a str,
     pub namespace: &'a str,
-    /// Its addresses, the primary one first.
+    /// The pod's IP addresses, with the primary address first.
     pub addresses: &'a [IpAddr],
 }
 
-/// A key server that has an address.
+/// A key server pod that has an IP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyServer {
-    /// The number at the end of its pod's name.
+    /// The pod's StatefulSet ordinal.
     pub ordinal: usize,
     pub addresses: Vec<IpAddr>,
 }
 
-/// What the pod has to do with one group.
+/// A pod's membership in one group.
 #[derive(Clone, Debug)]
 pub struct Membership<'a> {
-    /// How it takes part, with the pods that it talks to unencrypted written out.
+    /// The GroupMember, with `bypassPods` resolved to addresses.
     pub member: Cow<'a, GroupMember>,
     pub group: &'a GetVpnGroup,
-    /// The group whose key servers serve it: itself, or the one named by `keyServersFrom`.
+    /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
+    /// references.
     pub host: &'a GetVpnGroup,
     /// Key servers of `host` that have an address.
     pub key_servers: Vec<KeyServer>,
-    /// Addresses of the Service through which any of them can be reached.
+    /// Addresses of the key servers' registration Service.
     pub register: Vec<IpAddr>,
-    /// Addresses of all pods that are members of `group`; may hold the pod's own.
+    /// Addresses of all member pods of `group`. May include this pod's addresses.
     pub receivers: Vec<IpAddr>,
 }
 
-/// Why there is no configuration yet.
+/// The reason why a member's configuration cannot be built yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unready {
-    /// Nobody could be asked for keys.
+    /// The group has no key server that the member could register with.
     #[error("no key server of group `{0}` has an address yet; the member tries again")]
     NoKeyServers(String),
     #[error("the pod has no address yet; the member tries again")]
     NoAddress,
-    /// A resource was changed past admission.
+    /// A resource has an invalid value that bypassed admission.
     #[error(transparent)]
     Value(#[from] ValueError),
 }
 
-/// The configuration of the pod's member, with its name.
+/// Builds the configuration of the pod's member, together with its revision.
 pub fn configuration(
     pod: PodIdentity<'_>,
     memberships: &[Membership<'_>],
@@ -100,12 +101,13 @@ pub fn configuration(
             extend(&mut clear, &allow_clear(&membership.member, surroundings));
         }
     }
-    // The member writes the bypass lists of its groups one after the other, so that the pod's own flows are needed once.
+    // The member concatenates the bypass lists of its groups, so only the first group needs the
+    // pod-wide flows.
     let mut own = sidecar_probes;
     for membership in memberships {
         extend(&mut own, &presets(&membership.member, surroundings));
     }
-    // A pod without the preset accepts nothing unencrypted from nodes.
+    // A pod without the `KubeletProbes` preset accepts no unencrypted traffic from nodes.
     if memberships.iter().all(|it| admits_probes(&it.member)) {
         extend(&mut own, &surroundings.node_port_flows);
     }
@@ -114,7 +116,8 @@ pub fn configuration(
         .map(|membership| group(pod, primary, membership, std::mem::take(&mut own)))
         .collect::<Result<Vec<_>, Unready>>()?;
     let host_name = host_name(pod.name, pod.namespace);
-    // One group that wants a subject decides for all.
+    // If any group identifies members by certificate subject, the subject becomes the member's
+    // default identity.
     let by_subject = memberships
         .iter()
         .find(|membership| membership.group.spec.goes_by_subject());
@@ -123,7 +126,8 @@ pub fn configuration(
         |membership| identity(membership.group, pod.name, pod.namespace),
     );
     if identity != host_name {
-        // A subject is proven by a certificate. Where the member has a pre-shared key, it goes by its domain name.
+        // A subject identity requires a certificate, so groups with a pre-shared key use the
+        // member's FQDN instead.
         for (group, membership) in groups.iter_mut().zip(memberships) {
             let by_key =
                 membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey;
@@ -145,7 +149,8 @@ pub fn configuration(
             listen: SocketAddr::new(any, place::METRICS_PORT),
         }),
         allow_clear: entries(&clear)?,
-        // What may go unencrypted before registration is written out above, for each GroupMember as it wants it.
+        // `allow_clear` already contains the bypass flows of each GroupMember that has
+        // `localBypass: Include`.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
@@ -162,7 +167,8 @@ pub fn configuration(
     let origins = memberships.iter().filter_map(|membership| {
         let made = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![made(membership.group), made(membership.host)];
-        // None were lost before an operator counted: members are not to start over for its sake.
+        // Omit a zero count of lost Raft clusters. The origin then matches that of older operators
+        // without the counter, so an upgrade does not reset members.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);
@@ -185,8 +191,9 @@ pub fn configuration(
     })
 }
 
-/// Returns the flows of the sidecar's own readiness probe, if the pod was created with the preset `KubeletProbes` and no longer
-/// has it. The probes of a pod cannot change, so it would never be ready again.
+/// Returns the flows for the sidecar's own readiness probe if the `KubeletProbes` preset was
+/// removed after the pod's creation. A pod's probes are immutable, so without these flows the pod
+/// would never be ready again.
 fn sidecar_probes(memberships: &[Membership<'_>], surroundings: &Surroundings) -> Vec<Flow> {
     if memberships.iter().any(|it| admits_probes(&it.member)) {
         return Vec::new();
@@ -237,7 +244,8 @@ fn group(
     Ok(group_config(membership.group, member, local)?)
 }
 
-/// Where copies of multicast go: to the other members, each once, in an order that does not depend on who asks.
+/// Returns the destinations for head-end replication of multicast: the other members' addresses,
+/// sorted and deduplicated.
 fn receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
     let others = all
         .iter()
@@ -245,8 +253,11 @@ fn receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
     distinct(others.copied())
 }
 
-/// Addresses of key servers in the order they are tried: the GroupMember's, else the group's, the others by ordinal;
-/// then the Service. Addresses of the pod's own family come before the others.
+/// Returns the key server addresses in the order in which the member tries them.
+///
+/// The GroupMember's order takes precedence over the group's. Unlisted key servers follow by
+/// ordinal, and the Service comes last. For each key server, an address in the pod's own IP family
+/// is preferred.
 fn key_servers(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
@@ -264,7 +275,7 @@ fn key_servers(
             .position(|wanted| usize::try_from(wanted.0) == Ok(ordinal))
             .unwrap_or(usize::MAX)
     };
-    // Key servers listen at the port of their Service, and at no other for registrations.
+    // Key servers accept registrations on the same port number as their Service.
     let port = host
         .and_then(|host| u16::try_from(host.service.port).ok())
         .unwrap_or(place::STANDARD_IKE_PORT);

@@ -1,7 +1,8 @@
-//! Decides when a migration takes its next step (ADR 19).
+//! Decides when a migration advances to its next step (ADR 19).
 //!
-//! Under a rule between members, each GroupMember has its own step ([`pods`]). Under rules with networks, the whole group has one
-//! ([`networks`]). The step is stored in the status before members learn of it, so a new leader continues from there.
+//! With a `between: Members` rule, each GroupMember has its own step ([`pods`]). With CIDR rules,
+//! the whole group shares one step ([`networks`]). A step is stored in the status before it is sent
+//! to members, so that a new leader can resume from it.
 
 pub mod networks;
 pub mod pods;
@@ -16,21 +17,22 @@ use crate::{fingerprint, labels};
 /// The reason of [`MIGRATED`] while a migration is in progress.
 pub const MIGRATING: &str = "Migrating";
 
-/// The value of `waitingFor` of a migration that is paused.
+/// The `waitingFor` value of a paused migration.
 const IS_PAUSED: &str = "`migration.mode` of the group is 'Paused'";
 
-/// What members show at the current step. Each text names the members that it is about.
+/// The observations that block a migration at its current step. Each message names the affected
+/// members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Evidence {
-    /// Members may not have applied the step yet.
+    /// Set if some members may not have applied the current step yet.
     pub not_applied: Option<String>,
-    /// The next higher step would lose traffic.
+    /// Set if advancing to the next step would drop traffic.
     pub not_ready: Option<String>,
-    /// Members lose traffic if they encrypt.
+    /// Set if some members lose traffic when they encrypt.
     pub failure: Option<String>,
 }
 
-/// The migration of one object.
+/// The migration state machine for one group or GroupMember.
 #[derive(Clone, Copy)]
 pub struct Controller<'a> {
     pub spec: &'a Migration,
@@ -40,7 +42,8 @@ pub struct Controller<'a> {
 }
 
 impl Controller<'_> {
-    /// Returns the first status. Only traffic that `flows_unencrypted` has to take steps.
+    /// Returns the initial status. The migration goes step by step if traffic already
+    /// `flows_unencrypted`, and otherwise starts at the goal.
     pub fn start(&self, flows_unencrypted: bool) -> MigrationStatus {
         match flows_unencrypted {
             true => self.at(InboundOnly, Some(InboundOnly)),
@@ -48,7 +51,7 @@ impl Controller<'_> {
         }
     }
 
-    /// Returns the status that follows `current`. It is at most one step away.
+    /// Returns the status that follows `current`, moving by at most one step.
     pub fn advance(
         &self,
         current: &MigrationStatus,
@@ -86,7 +89,8 @@ impl Controller<'_> {
         if current.failure.is_some() {
             return self.at(step, Some(from));
         }
-        // Accepting outsiders again needs nothing from other members.
+        // Leaving `Strict` only accepts traffic from outsiders again, so it need not wait for other
+        // members.
         if let Some(reason) = evidence
             .not_applied
             .filter(|_| step != Strict || goal == Strict)
@@ -173,7 +177,7 @@ pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
     findings
 }
 
-/// Returns `what` followed by the first few `names`, if there are any.
+/// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.
 fn describe(what: &str, names: impl IntoIterator<Item = String>) -> Option<String> {
     crate::lists::first_few(names).map(|names| format!("{what}: {names}"))
 }

@@ -1,79 +1,83 @@
-//! Names of the objects that belong to a group: one definition for those who write and those who look.
+//! Names of the objects that belong to a group, shared by the code that creates them and the code
+//! that looks them up.
 
-/// The StatefulSet, its headless Service, ConfigMap, PodDisruptionBudget, NetworkPolicy and ServiceAccount.
+/// Returns the name of the key servers' StatefulSet, headless Service, ConfigMap,
+/// PodDisruptionBudget, NetworkPolicy and ServiceAccount.
 pub fn key_servers(group: &str) -> String {
     format!("{group}-ks")
 }
 
-/// The Service with the one address through which any key server can be reached for registration.
+/// Returns the name of the Service through which members can register with any key server.
 pub fn register_service(group: &str) -> String {
     format!("{group}-ks-register")
 }
 
-/// The Secret with the certificate of the cooperative protocol and the admin API.
+/// Returns the name of the Secret with the TLS certificate for Raft and the admin API.
 pub fn tls_secret(group: &str) -> String {
     format!("{group}-ks-tls")
 }
 
-/// The Secret with what key servers prove themselves to members with.
+/// Returns the name of the Secret with the credentials that key servers use to authenticate to
+/// members.
 pub fn ike_secret(group: &str) -> String {
     format!("{group}-ks-ike")
 }
 
-/// The Secret with the key that seals the volumes.
+/// Returns the name of the Secret with the key that seals the key servers' volumes.
 pub fn sealing_secret(group: &str) -> String {
     format!("{group}-ks-sealing")
 }
 
-/// The Secret with a client certificate of the admin API, for people.
+/// Returns the name of the Secret with the admin API client certificate for administrators.
 pub fn admin_secret(group: &str) -> String {
     format!("{group}-admin")
 }
 
-/// The Secret with a client certificate of the admin API that lets people read and change nothing.
+/// Returns the name of the Secret with the read-only admin API client certificate.
 pub fn reader_secret(group: &str) -> String {
     format!("{group}-reader")
 }
 
-/// The Secret, in the operator's own namespace, with the private keys of a group's authorities.
+/// Returns the name of the Secret, in the operator's namespace, with the private keys of a group's
+/// CAs.
 pub fn authority_secret(namespace: &str, group: &str) -> String {
     format!("authority.{namespace}.{group}")
 }
 
-/// The pod of a key server, which is also the key server's own name.
+/// Returns the name of a key server's pod, which is also the key server's name.
 pub fn pod(group: &str, ordinal: usize) -> String {
     format!("{group}-ks-{ordinal}")
 }
 
-/// The ordinal of a pod of the group's StatefulSet.
+/// Parses the ordinal from the name of a pod in the group's StatefulSet.
 pub fn ordinal(group: &str, pod: &str) -> Option<usize> {
     let digits = pod.strip_prefix(group)?.strip_prefix("-ks-")?;
     let ordinal: usize = digits.parse().ok()?;
     (ordinal.to_string() == digits).then_some(ordinal)
 }
 
-/// The DNS name of a key server, by which the others find it and which is in its certificate.
+/// Returns a key server's DNS name, which its peers connect to and its certificate covers.
 pub fn host(group: &str, namespace: &str, ordinal: usize) -> String {
     format!("{}.{}", pod(group, ordinal), domain(group, namespace))
 }
 
-/// The domain in which the key servers of a group have their names.
+/// Returns the DNS domain of a group's key servers.
 pub fn domain(group: &str, namespace: &str) -> String {
     format!("{}.{namespace}.svc", key_servers(group))
 }
 
-/// The Service at which the API server calls the webhook, in the operator's namespace.
+/// Name of the webhook Service in the operator's namespace.
 pub const WEBHOOK_SERVICE: &str = "getvpn-webhook";
 
-/// The Service at which members enrol, in the operator's namespace.
+/// Name of the enrolment Service in the operator's namespace.
 pub const ENROLMENT_SERVICE: &str = "getvpn-enrolment";
 
-/// The DNS name of a Service, as certificates name it.
+/// Returns a Service's DNS name as it appears in certificates.
 pub fn service_host(service: &str, namespace: &str) -> String {
     format!("{service}.{namespace}.svc")
 }
 
-/// The claim of the volume of a key server.
+/// Returns the name of a key server's PersistentVolumeClaim.
 pub fn volume_claim(group: &str, ordinal: usize) -> String {
     format!("{VOLUME}-{}", pod(group, ordinal))
 }
@@ -81,19 +85,19 @@ pub fn volume_claim(group: &str, ordinal: usize) -> String {
 /// Name of the volume with a key server's state.
 pub const VOLUME: &str = "state";
 
-/// The organizational unit in the subject of a member's certificate.
+/// Returns the organizational unit (OU) in the certificate subjects of a group's members.
 pub fn group_unit(namespace: &str, group: &str) -> String {
     format!("{namespace}.{group}")
 }
 
-/// The subject of the certificate of a member with `identity`, as RFC 4514 writes it: what patterns in
-/// `authorization.subjects` are compared with.
+/// Returns the RFC 4514 certificate subject of the member with `identity`. The patterns in
+/// `authorization.subjects` are matched against this string.
 pub fn member_subject(identity: &str, namespace: &str, group: &str) -> String {
     format!("CN={identity},OU={},O=getvpn", group_unit(namespace, group))
 }
 
-/// The name, in lower case, of a member that key servers list as `listed`: kind, colon and value. The name of one that
-/// names itself by [`member_subject`] is the identity in it.
+/// Extracts the lowercase member name from `listed`, a `KIND:VALUE` identity as key servers report
+/// it. For a subject built by [`member_subject`], the name is the common name.
 pub fn listed_member(listed: &str, namespace: &str, group: &str) -> String {
     let value = listed.split_once(':').map_or(listed, |(_, value)| value);
     let nobody = member_subject("", namespace, group);

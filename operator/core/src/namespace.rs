@@ -1,4 +1,5 @@
-//! All objects of the three kinds, judged together: references, shared key servers, group numbers.
+//! Validates GetVpnGroups, SecurityAssociations and GroupMembers together: references, shared key
+//! servers and group IDs.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -15,33 +16,37 @@ use crate::labels::{self, Labels};
 use crate::rejection::Refuse;
 use crate::sharing::{self, GroupKey};
 
-/// The field by which objects name their group.
+/// Path of the field through which an object references its group.
 const GROUP_REF: &str = "spec.groupRef.name";
 
-/// One group with everything that belongs to it.
+/// The validation result for one group and the objects that reference it.
 #[derive(Clone, Debug)]
 pub struct JudgedGroup<'a> {
     pub group: &'a GetVpnGroup,
-    /// The group whose key servers serve it: itself, or the one named by `keyServersFrom`. None with `externalKeyServers`.
+    /// The group that owns the key servers: `group` itself, or the group that `keyServersFrom`
+    /// references. `None` with `externalKeyServers`.
     pub host: Option<&'a GetVpnGroup>,
-    /// Its accepted objects, or what keeps it from being served. The operator does not serve one with `externalKeyServers`:
-    /// that has the refusals of its SecurityAssociations, if there are any.
+    /// The accepted objects, or the rejections that invalidate the group.
+    ///
+    /// Always `Err` for a group with `externalKeyServers`, which the operator does not serve. The
+    /// list then holds the rejections of the group's SecurityAssociations and may be empty.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
-    /// The members that were accepted.
+    /// The accepted GroupMembers.
     pub members: Vec<&'a GroupMember>,
 }
 
-/// What was found about all objects.
+/// The validation result for a set of objects.
 #[derive(Clone, Debug)]
 pub struct Judgement<'a> {
     /// Every group, in the order given.
     pub groups: Vec<JudgedGroup<'a>>,
-    /// SecurityAssociations and members that belong to no group, or to none in the right way.
+    /// Rejections of SecurityAssociations and GroupMembers whose group is missing or incompatible
+    /// with them.
     pub strays: Vec<Rejection>,
 }
 
 impl<'a> Judgement<'a> {
-    /// Every object that was not accepted.
+    /// Returns the rejections of all objects.
     pub fn rejections(&self) -> impl Iterator<Item = &Rejection> {
         let of_groups = self.groups.iter().flat_map(|judged| match &judged.outcome {
             Ok(validated) => validated.rejections.iter(),
@@ -50,26 +55,26 @@ impl<'a> Judgement<'a> {
         of_groups.chain(&self.strays)
     }
 
-    /// Why the object of that kind and name was not accepted.
+    /// Returns the rejection of the object with `kind` and `name`, if any.
     pub fn rejection(&self, kind: &str, name: &str) -> Option<&Rejection> {
         let mut rejections = self.rejections();
         rejections.find(|rejection| rejection.kind == kind && rejection.name == name)
     }
 
-    /// The group with this name.
+    /// Returns the validation result for the group `name`.
     pub fn find(&self, name: &str) -> Option<&JudgedGroup<'a>> {
         let mut groups = self.groups.iter();
         groups.find(|judged| judged.group.metadata.name.as_deref() == Some(name))
     }
 
-    /// The group with this name, when it can be served.
+    /// Returns the group `name` if it passed validation.
     pub fn group(&self, name: &str) -> Option<&ValidatedGroup<'a>> {
         self.find(name)?.outcome.as_ref().ok()
     }
 }
 
-/// Judges all objects. Where two are in conflict the older one keeps its place; objects without a creation time (files)
-/// count in the order given.
+/// Validates all objects. The older object wins a conflict. Objects without a creation timestamp
+/// (loaded from files) are ranked in the given order.
 pub fn validate<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
@@ -78,7 +83,8 @@ pub fn validate<'a>(
     validate_with_shared(groups, associations, members, &[] as &[GetVpnGroup])
 }
 
-/// Like [`validate`], for the objects of one namespace. `shared` are the groups of other namespaces that allow it.
+/// Like [`validate`], for the objects of one namespace. `shared` lists the groups in other
+/// namespaces that allow this namespace.
 pub fn validate_with_shared<'a>(
     groups: &'a [impl Borrow<GetVpnGroup>],
     associations: &'a [impl Borrow<SecurityAssociation>],
@@ -133,7 +139,7 @@ pub fn validate_with_shared<'a>(
     }
 }
 
-/// One group, before its members are looked at.
+/// Validates one group and its SecurityAssociations, but not its GroupMembers.
 fn judge<'a>(
     group: &'a GetVpnGroup,
     groups: &[&'a GetVpnGroup],
@@ -141,7 +147,7 @@ fn judge<'a>(
 ) -> JudgedGroup<'a> {
     let associations = associations.iter().copied();
     let (host, outcome) = match host(groups, group) {
-        // External key servers have the rules of their groups themselves.
+        // External key servers define their groups' rules, so SecurityAssociations do not apply.
         _ if group.spec.external_key_servers.is_some() => {
             let message = "the group has `externalKeyServers`, which decide its rules; write these there, and delete this object";
             let refused = associations
@@ -179,7 +185,7 @@ fn not_found(object: &impl Refuse, field: &str, group: &str) -> Rejection {
     object.refuse(field, Reason::GroupNotFound, message)
 }
 
-/// The group whose key servers serve `group`.
+/// Returns the group whose key servers serve `group`.
 fn host<'a>(
     groups: &[&'a GetVpnGroup],
     group: &'a GetVpnGroup,
@@ -201,7 +207,8 @@ fn host<'a>(
     Ok(host)
 }
 
-/// Key servers that serve several groups must be told for each who may join it.
+/// Rejects a group that shares its key servers but has authorization disabled. Shared key servers
+/// need authorization rules for each group.
 fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec<Rejection>> {
     let guest = groups.iter().find(|other| {
         let from = other.spec.key_servers_from.as_ref();
@@ -220,7 +227,7 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
     }
 }
 
-/// Of the groups of one set of key servers with the same number, only the oldest is served.
+/// Rejects all but the oldest of the groups that have the same ID on the same key servers.
 fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
     let mut by_age: Vec<&mut JudgedGroup<'_>> = judged.iter_mut().collect();
     by_age.sort_by_cached_key(|judged| age(&judged.group.metadata));
@@ -240,7 +247,7 @@ fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
     }
 }
 
-/// A member can only try key servers that there are.
+/// Checks that `keyServerOrder` lists only existing key servers.
 fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection> {
     let replicas = match &host.spec.external_key_servers {
         Some(external) => i32::try_from(external.addresses.len()).ok(),
@@ -255,7 +262,7 @@ fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection
     Err(member.refuse("spec.keyServerOrder", Reason::InvalidValue, message))
 }
 
-/// Groups with key servers of their own, and the labels of those.
+/// Returns each group that has its own key servers, with the labels of the key server pods.
 fn labels_of_key_servers<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
     let labels = |group: &&'a GetVpnGroup| {
         let mut labels = group.spec.key_servers.as_ref()?.pod_metadata.labels.clone();
@@ -267,7 +274,8 @@ fn labels_of_key_servers<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup
     groups.iter().filter_map(labels).collect()
 }
 
-/// A key server cannot be a member. A selector without labels means all pods but those of key servers.
+/// Rejects a selector that matches key server pods, which cannot be members. An empty selector
+/// implicitly excludes key servers.
 fn check_selector(
     member: &GroupMember,
     key_servers: &[(&GetVpnGroup, Labels)],

@@ -1,7 +1,9 @@
-//! NetworkPolicies in addresses and ports, for members that enforce them inside of encrypted packets.
+//! Resolves NetworkPolicies to addresses and ports, for members that enforce them on the inner
+//! packets of ESP.
 //!
-//! A policy selects pods, here and at the other end. The other ends of encrypted packets are members in the namespaces that take
-//! part in the pod's groups, and hosts behind gateways, which only an `ipBlock` can select.
+//! A policy selects local pods and their peers. The peer of an encrypted packet is either a member
+//! pod in a namespace that participates in one of the pod's groups, or a host behind a gateway.
+//! Only an `ipBlock` can select such a host.
 
 pub(crate) mod transport;
 
@@ -27,16 +29,17 @@ use crate::services::protocol;
 pub use crate::labels::Labels;
 pub use transport::for_the_network;
 
-/// A pod as policies see it.
+/// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyPod<'a> {
     pub pod: &'a Pod,
     pub addresses: &'a [IpAddr],
-    /// The labels of its namespace.
+    /// The labels of the pod's namespace.
     pub namespace: &'a Labels,
 }
 
-/// Returns what `policies`, those of the pod's namespace, allow it. `members` may be at the other end of an encrypted packet.
+/// Returns the traffic that the namespace's `policies` allow for the `local` pod. `members` are the
+/// possible peers of encrypted traffic.
 pub fn allowed<'a>(
     own: PolicyPod<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
@@ -63,14 +66,15 @@ pub fn allowed<'a>(
     }
     let sides = [&mut allowed.ingress, &mut allowed.egress];
     for side in sides.into_iter().flatten() {
-        // The same policies always give the same document.
+        // Sort and deduplicate, so that the same policies always produce the same configuration.
         side.sort_unstable();
         side.dedup();
     }
     allowed
 }
 
-/// Returns whether what `policy` allows a pod can depend on the members in a namespace.
+/// Returns whether the traffic that `policy` allows for `pod` can depend on the member pods in
+/// `namespace`.
 pub fn depends_on(
     pod: &Pod,
     policy: &NetworkPolicy,
@@ -97,7 +101,7 @@ pub fn depends_on(
         })
 }
 
-/// Returns whether `peer`, in a policy for `own`, selects pods of a namespace.
+/// Returns whether `peer`, in a policy for the `local` pod, selects pods in the given namespace.
 fn selects_namespace(
     own: &Pod,
     peer: &NetworkPolicyPeer,
@@ -115,7 +119,7 @@ fn is_named(port: &NetworkPolicyPort) -> bool {
     matches!(port.port, Some(IntOrString::String(_)))
 }
 
-/// Whether a policy limits what comes in, and what goes out.
+/// Returns whether a policy restricts ingress and egress, in that order.
 fn directions(spec: &NetworkPolicySpec) -> (bool, bool) {
     match &spec.policy_types {
         Some(types) if !types.is_empty() => {
@@ -129,7 +133,8 @@ fn directions(spec: &NetworkPolicySpec) -> (bool, bool) {
     }
 }
 
-/// Whether labels are selected. An empty selector selects everything.
+/// Returns whether `selector` matches `object_labels`. An absent or empty selector matches
+/// everything.
 fn selects(selector: Option<&LabelSelector>, own: &Labels) -> bool {
     let Some(selector) = selector else {
         return true;
@@ -138,7 +143,7 @@ fn selects(selector: Option<&LabelSelector>, own: &Labels) -> bool {
     Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(own))
 }
 
-/// What the rules of one policy are read with.
+/// The local pod and its possible peers, against which a policy's rules are resolved.
 struct Scene<'a> {
     own: PolicyPod<'a>,
     members: &'a [PolicyPod<'a>],
@@ -147,7 +152,7 @@ struct Scene<'a> {
 impl Scene<'_> {
     fn ingress(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
         let wanted = rule.ports.as_deref().unwrap_or_default();
-        // Who connects, connects to the ports of this pod.
+        // For ingress, named ports resolve against the local pod.
         let Some(ports) = ports(wanted, Some(self.own.pod)) else {
             return Vec::new();
         };
@@ -165,7 +170,7 @@ impl Scene<'_> {
         if let Some(ports) = ports(wanted, None) {
             found.extend(self.ends(peers).into_iter().map(|ends| ends.with(&ports)));
         }
-        // A name stands for another port at each pod.
+        // A named port can resolve to a different number on each peer pod.
         let mut named = wanted.to_vec();
         named.retain(is_named);
         if named.is_empty() {
@@ -185,7 +190,7 @@ impl Scene<'_> {
         found
     }
 
-    /// The other ends that a rule names; any when it names none.
+    /// Resolves a rule's `peers` to networks. An empty list matches any address.
     fn ends(&self, peers: &[NetworkPolicyPeer]) -> Vec<Ends> {
         if peers.is_empty() {
             return vec![Ends::default()];
@@ -204,7 +209,7 @@ impl Scene<'_> {
         blocks.chain(selected).collect()
     }
 
-    /// The members that one of `peers` selects; all when there are none.
+    /// Returns the member pods that any of `peers` selects, or all member pods if `peers` is empty.
     fn selected(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
             let metadata = &member.pod.metadata;
@@ -222,7 +227,7 @@ impl Scene<'_> {
     }
 }
 
-/// Addresses at the other end; any when there is no network.
+/// The remote addresses of a rule. An empty `networks` matches any address.
 #[derive(Clone, Debug, Default)]
 struct Ends {
     networks: Vec<IpNet>,
@@ -230,7 +235,7 @@ struct Ends {
 }
 
 impl Ends {
-    /// These addresses, if there is one.
+    /// Aggregates `addresses` into networks. Returns `None` if there are no addresses.
     fn of(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
         let networks = aggregate(addresses.into_iter().map(IpNet::from));
         (!networks.is_empty()).then_some(Self {
@@ -254,8 +259,8 @@ fn aggregate(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
     networks
 }
 
-/// The ports of a rule at `pod`; at any pod without those that have a name. None when the rule names ports and this pod has none
-/// of them.
+/// Resolves a rule's ports against `pod`. Without a pod, named ports are skipped. Returns `None` if
+/// the rule lists ports but none resolves.
 fn ports(wanted: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<Vec<AllowedPorts>> {
     if wanted.is_empty() {
         return Some(Vec::new());

@@ -1,4 +1,4 @@
-//! What nodes, pods and Services of the cluster say about the place where a member runs.
+//! Derives a member's network environment from the cluster's Nodes, Pods and Services.
 
 use std::net::IpAddr;
 
@@ -12,8 +12,8 @@ use crate::labels;
 use crate::lists::distinct;
 use crate::services::{Place, SERVICE_NAME, port_number, resolve_port};
 
-/// Node annotations by which network plugins name the address that a node has inside their network, and from which
-/// probes then come.
+/// Node annotations in which CNI plugins publish the node's address on the pod network. Kubelet
+/// probes come from that address.
 const PLUGIN_ADDRESSES: [&str; 7] = [
     "network.cilium.io/ipv4-cilium-host",
     "network.cilium.io/ipv6-cilium-host",
@@ -24,20 +24,20 @@ const PLUGIN_ADDRESSES: [&str; 7] = [
     "projectcalico.org/IPv6WireguardInterfaceAddr",
 ];
 
-/// The Node annotation of OVN-Kubernetes with the node's pod networks by the name of the network. The kubelet's packets have
-/// the second address of `default`.
+/// The OVN-Kubernetes Node annotation that maps network names to the node's pod subnets. The
+/// kubelet sends from the second address of the `default` subnet.
 const OVN_SUBNETS: &str = "k8s.ovn.org/node-subnets";
 
 /// An annotation that Flannel sets on every node.
 const FLANNEL_BACKEND: &str = "flannel.alpha.coreos.com/backend-type";
 
-/// Most next hops that a pod can have.
+/// Maximum number of next hops accepted from a pod.
 const MOST_NEXT_HOPS: usize = 8;
 
-/// The label of a node with its zone.
+/// The Node label for the topology zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The place of pods on `node`.
+/// Returns the node name, zone and node addresses for pods on `node`.
 pub fn place(node: &Node) -> Place {
     Place {
         node: node.metadata.name.clone().unwrap_or_default(),
@@ -52,7 +52,7 @@ fn status_addresses(node: &Node) -> Vec<IpAddr> {
     distinct(own.filter_map(|address| address.address.parse().ok()))
 }
 
-/// The next hops that a pod lists, separated by commas, as far as a node can have them.
+/// Parses a pod's comma-separated next hops, skipping addresses that cannot belong to a node.
 pub fn next_hops(listed: &str) -> Vec<IpAddr> {
     let of_nodes = |address: &IpAddr| {
         let link_local = match address {
@@ -67,10 +67,12 @@ pub fn next_hops(listed: &str) -> Vec<IpAddr> {
     known.filter(of_nodes).take(MOST_NEXT_HOPS).collect()
 }
 
-/// Addresses from which the kubelet of `node` probes a pod: the node's own, the first of its pod networks, which is that of
-/// the bridge the pods are attached to, what network plugins name, and the pod's `next_hops`: what a node routes to a pod
-/// beside it has the address by which the pod knows the node. None of `pods`, the addresses of pods, is among them: a pod is
-/// no kubelet.
+/// Returns the source addresses from which the kubelet of `node` may probe a pod.
+///
+/// These are the node's own addresses, the first address of each pod CIDR (the pod bridge), the
+/// addresses in CNI annotations, and the pod's `next_hops`. A node sends to a local pod from the
+/// address that the pod uses as its next hop. Addresses for which `is_pod` returns true are
+/// excluded.
 pub fn probe_sources(
     node: &Node,
     next_hops: &[IpAddr],
@@ -89,9 +91,10 @@ pub fn probe_sources(
     distinct(found.into_iter().filter(|address| !pods(*address)))
 }
 
-/// Returns the addresses from which a node sends to the pods of any node. `is_pod` is as in [`probe_sources`].
+/// Returns the addresses from which a node sends to the pods of any node. `is_pod` is as in
+/// [`probe_sources`].
 pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
-    // Flannel gives its tunnel the address of the node's pod network itself.
+    // Flannel assigns the network address of the node's pod CIDR to its tunnel interface.
     let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND).is_some();
     let tunnels = pod_networks(node)
         .filter(|_| has_flannel)
@@ -99,7 +102,8 @@ pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr>
     probe_sources(node, &Vec::from_iter(tunnels), is_pod)
 }
 
-/// Returns the first address of each pod network of a node. Some network plugins give it to the node, and others to a pod.
+/// Returns the first host address of each of the node's pod CIDRs. Depending on the CNI plugin,
+/// that address belongs to the node or to a pod.
 pub fn first_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     pod_networks(node).filter_map(|network| host(&network, 1))
 }
@@ -112,11 +116,12 @@ fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
     all.filter_map(|network| network.parse().ok())
 }
 
-/// The address of the kubelet in the networks of OVN-Kubernetes; none elsewhere.
+/// Returns the kubelet's source addresses under OVN-Kubernetes. The list is empty for other CNI
+/// plugins.
 fn ovn_management(node: &Node) -> Vec<IpAddr> {
     let text = labels::annotation(&node.metadata, OVN_SUBNETS);
     let networks = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
-    // One network, or a list with one for each family.
+    // The value is either a single CIDR or a list with one CIDR per IP family.
     let default = networks.as_ref().map(|networks| &networks["default"]);
     let one = default.and_then(Value::as_str);
     let several = default.and_then(Value::as_array).into_iter().flatten();
@@ -126,19 +131,19 @@ fn ovn_management(node: &Node) -> Vec<IpAddr> {
         .collect()
 }
 
-/// The address of a network with this number; the network itself has 0.
+/// Returns the host address at `offset` in `network`, where the network address has offset 0.
 fn host(network: &IpNet, number: u8) -> Option<IpAddr> {
     let address = match network.network() {
         IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(number.into())?.into()),
         IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(number.into())?.into()),
     };
-    // The last one is no host's.
+    // The broadcast address is not a host address.
     let last = network.broadcast();
     (network.contains(&address) && address != last).then_some(address)
 }
 
-/// TCP ports at which the kubelet calls the pod's containers: probes and lifecycle hooks by HTTP, gRPC or TCP. Those by
-/// exec need no network.
+/// Returns the TCP ports of the pod's HTTP, gRPC and TCP probes and lifecycle hooks. Exec handlers
+/// do not use the network.
 pub fn probe_ports(pod: &Pod) -> Vec<u16> {
     distinct(containers(pod).flat_map(container_ports))
 }
@@ -176,8 +181,8 @@ fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
     resolve_port(port, named)
 }
 
-/// Addresses of name servers that a pod asks: those of its own `dnsConfig`, and unless it wants no others, those of the
-/// cluster.
+/// Returns the pod's DNS servers: the servers in its `dnsConfig`, plus the cluster's unless its
+/// `dnsPolicy` excludes them.
 pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -188,13 +193,14 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
         .filter_map(|config| config.nameservers.as_ref())
         .flatten()
         .filter_map(|address| address.parse().ok());
-    // `Default` is the node's configuration, which is not known here; its servers are no pods as a rule.
+    // `dnsPolicy: Default` uses the node's DNS servers. The operator does not know them, but they
+    // are usually not pods.
     let of_cluster = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
     distinct(own.chain(cluster.iter().copied().filter(|_| of_cluster)))
 }
 
-/// Every address and port at which a Service may be seen in a packet that leaves a pod: its cluster addresses, and its
-/// endpoints for networks that translate when a socket is connected.
+/// Returns every destination address and port that a pod's packets to `service` may carry. These
+/// are the cluster IPs and, for CNI plugins that translate at `connect()` time, the endpoints.
 pub fn service_ends(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
     let mut ends = Vec::new();
     if let Some(spec) = &service.spec {
@@ -211,7 +217,7 @@ pub fn service_ends(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr
     distinct(ends)
 }
 
-/// Each address with each port.
+/// Returns every combination of `addresses` and `ports`.
 fn pairs<'a>(
     addresses: impl Iterator<Item = &'a String>,
     ports: impl Iterator<Item = i32>,

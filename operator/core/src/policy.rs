@@ -1,4 +1,4 @@
-//! What the key servers take: the policy of one group, from its accepted resources.
+//! Builds the group policy for the key servers from a group's accepted resources.
 
 mod authorization;
 pub mod registration;
@@ -23,28 +23,29 @@ use crate::group::ValidatedGroup;
 use crate::lists::join;
 pub use authorization::keep_to_namespaces;
 
-/// Window of time-based anti-replay when none is set, in milliseconds.
+/// Default window for time-based anti-replay, in milliseconds.
 const DEFAULT_WINDOW_MS: u32 = 5_000;
-/// Name of the rule that keeps rekeys themselves unencrypted.
+/// Name of the implicit rule that exempts multicast rekeys from ESP encryption.
 pub const REKEY_EXEMPTION: &str = "implicit.rekey-address";
-/// What the names of rules that were added by themselves begin with. No name a user may write has a dot.
+/// Name prefix of the rules that the operator adds. User-defined names cannot contain a dot, so
+/// they cannot collide.
 const IMPLICIT_PREFIX: &str = "implicit.";
 
-/// A field whose value cannot be carried over.
+/// An error converting resources into a group policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// A rule has a value that no admission rule lets through.
+    /// A rule has a value that admission would have rejected.
     #[error("SecurityAssociation `{association}`: rule `{rule}`: `{field}`: {cause}")]
     Rule {
         association: String,
         rule: String,
-        /// The field of the rule.
+        /// Name of the invalid field in the rule.
         field: &'static str,
         cause: ValueError,
     },
     #[error("`{field}` is {value}, which is outside its range")]
     Number { field: &'static str, value: i64 },
-    /// The multicast address is none.
+    /// The multicast rekey address is not a valid IP address.
     #[error("`rekey.multicast.address` is `{0}`, which is no IP address")]
     Address(String),
     #[error("`{0}` is required")]
@@ -53,8 +54,10 @@ pub enum BuildError {
     Refused(Vec<PolicyError>),
 }
 
-/// Builds the policy. The same resources always give the same policy.
-/// Errors: [`BuildError`], only for objects that never passed admission.
+/// Builds the group policy. The same resources always produce the same policy.
+///
+/// # Errors
+/// Returns [`BuildError`], but only for objects that did not pass admission.
 pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let spec = &validated.group.spec;
     let rekey = rekey(validated)?;
@@ -63,7 +66,8 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         .iter()
         .map(|association| security_association(validated, association))
         .collect::<Result<Vec<_>, _>>()?;
-    // Rekeys must never be encrypted with the keys they bring: their address stays clear, in front of everything.
+    // A rekey must never be encrypted with the traffic keys that it delivers, so the first rule
+    // exempts the rekey address.
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {
@@ -95,30 +99,30 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     Ok(policy)
 }
 
-/// Builds the policy for key servers in a cluster: as [`build`] does, and without members whom the operator certified for
-/// other groups. Key servers of several groups trust the authorities of them all.
+/// Like [`build`], but also excludes members with operator-issued certificates for other groups.
+/// Shared key servers in a cluster trust the CAs of all their groups.
 pub fn in_cluster(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> {
     let mut policy = build(validated)?;
     authorization::keep_to_own_certificates(validated.group, &mut policy.authorization);
     Ok(policy)
 }
 
-/// A policy in figures, for a group's status.
+/// A summary of a policy for the group's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Rules that encrypt, reverse rules included.
+    /// Number of permit rules, including mirror rules.
     pub permit_rules: usize,
-    /// IPsec SAs every member holds: one each way for each of these rules.
+    /// Number of IPsec SAs on each member: one per direction for each permit rule.
     pub security_associations: usize,
-    /// Rules that were added by themselves.
+    /// Number of rules that the operator added.
     pub implicit_rules: usize,
-    /// Short name of this version of the policy.
+    /// The policy's fingerprint.
     pub revision: String,
-    /// What its security loses by admitting GDOI.
+    /// The security properties that the policy gives up by allowing GDOI.
     pub gdoi_losses: Vec<&'static str>,
 }
 
-/// Sums a policy up.
+/// Summarizes `policy` for the group's status.
 pub fn summary(policy: &GroupPolicy) -> Summary {
     let permits = policy.rules().filter(|rule| rule.action == Action::Permit);
     let permit_rules = permits.count();
@@ -134,7 +138,7 @@ pub fn summary(policy: &GroupPolicy) -> Summary {
     }
 }
 
-/// Short name of a policy: equal policies have equal names on every machine and in every version of the operator.
+/// Returns the policy's fingerprint, which is stable across machines and operator versions.
 pub fn revision(policy: &GroupPolicy) -> String {
     fingerprint::of(policy)
 }

@@ -1,4 +1,5 @@
-//! The prerequisites and resources for protecting whole namespaces. `kubectl getvpn protect` and the operator share them.
+//! The prerequisites and resources for protecting whole namespaces. `kubectl getvpn protect` and
+//! the operator share them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,8 @@ pub const GROUP: &str = "cluster";
 /// The name of the GroupMember in each protected namespace.
 pub const MEMBER: &str = "protected";
 
-/// The label of the resources that are created here. Only a group that has it gets further `allowedNamespaces`.
+/// The label on resources created for namespace protection. `allowedNamespaces` is extended
+/// automatically only for groups with this label.
 pub const CREATED_BY: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
@@ -60,7 +62,7 @@ pub fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(is_valid)
 }
 
-/// The group that namespaces are to join, and how.
+/// The group and the member placement with which namespaces are protected.
 #[derive(Debug)]
 pub struct Plan {
     pub group: GroupName,
@@ -71,7 +73,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the reasons why a namespace with these GroupMembers cannot be protected, each with its remedy.
+    /// Returns the reasons why a namespace with these GroupMembers cannot be protected, each with
+    /// its remedy.
     pub fn check<'a>(
         &self,
         namespace: &ObjectMeta,
@@ -127,7 +130,8 @@ impl Plan {
         listed(self.existing.as_ref()?)
     }
 
-    /// Returns the merge patch that makes the existing group allow `namespaces`, if it needs one.
+    /// Returns the merge patch that makes the existing group allow `namespaces`, or `None` if no
+    /// patch is needed.
     pub fn allow(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
         let (group, listed) = (self.existing.as_ref()?, self.allowed()?);
         let names = &listed | namespaces;
@@ -142,7 +146,8 @@ impl Plan {
         json!({ "from": "Selector", "names": names, "placement": self.placement })
     }
 
-    /// Returns a new GetVpnGroup and its SecurityAssociation. `random` determines the group's number.
+    /// Returns a new GetVpnGroup and its SecurityAssociation. The group ID is derived from
+    /// `random`.
     pub fn group_resources(&self, namespaces: &BTreeSet<String>, random: [u8; 4]) -> [Value; 2] {
         let GroupName { namespace, name } = &self.group;
         let group = json!({
@@ -155,7 +160,8 @@ impl Plan {
         let association = json!({
             "groupRef": { "name": name },
             "order": 100,
-            // With the default, each 4.6 GB that one pod sends would rekey all of them.
+            // With the default volume lifetime, every 4.6 GB sent by one pod would rekey the whole
+            // group.
             "lifetimeKilobytes": u32::MAX,
             "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
         });
@@ -177,7 +183,7 @@ impl Plan {
     }
 }
 
-/// Returns the placement of members unless the user chooses one.
+/// Returns the default member placement: `Node` if node agents are installed, otherwise `Sidecar`.
 pub fn default_placement(has_agents: bool) -> MemberPlacement {
     if has_agents {
         MemberPlacement::Node
@@ -186,7 +192,8 @@ pub fn default_placement(has_agents: bool) -> MemberPlacement {
     }
 }
 
-/// Returns the reason why the key servers of a new group would get no volumes.
+/// Returns an error message if there is no default StorageClass for the volumes of a new group's
+/// key servers.
 pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
     let is_default =
         |it: &StorageClass| labels::annotation(&it.metadata, DEFAULT_CLASS) == Some("true");
@@ -201,7 +208,8 @@ pub fn is_ours(object: &ObjectMeta) -> bool {
     labels::get(object, label) == Some(value)
 }
 
-/// Returns the namespaces that a group allows by name, or `None` if only its owner may change them.
+/// Returns the group's `allowedNamespaces.names`, or `None` if namespace protection may not edit
+/// that list.
 pub fn listed(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
     let allowed = group.spec.allowed_namespaces.as_ref();
     let takes_names = allowed.is_none_or(|it| it.selector.is_some() || it.names.is_some());
@@ -209,7 +217,8 @@ pub fn listed(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
     (takes_names && is_ours(&group.metadata)).then(|| names.cloned().collect())
 }
 
-/// Returns the merge patch that removes a namespace from those that are [`listed`], if it is one of them.
+/// Returns the merge patch that removes `namespace` from the group's [`managed_namespace_names`],
+/// or `None` if it is not listed.
 pub fn disallow(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
     let mut names = listed(group)?;
     names.take(namespace)?;
@@ -222,7 +231,8 @@ pub fn disallow(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
     Some(patch(group, &allowed))
 }
 
-/// The patch replaces the whole list, so it fails with a conflict if the group has changed.
+/// Builds a merge patch for `allowedNamespaces`. The patch replaces the whole list, so it includes
+/// `resourceVersion` to fail on a concurrent change.
 fn patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     json!({
         "metadata": { "resourceVersion": group.metadata.resource_version },
@@ -230,7 +240,8 @@ fn patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     })
 }
 
-/// Returns the policy that lets encrypted packets pass `policy`. Kubernetes deletes it together with `policy`.
+/// Returns the NetworkPolicy that lets encrypted packets pass `policy`. An owner reference gets it
+/// deleted together with `policy`.
 pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = for_the_network(policy)?;
     let own = transport.metadata.labels.insert(labels::of_operator());

@@ -1,51 +1,54 @@
-//! What the operator may do: the one table from which roles are made and checked.
+//! The operator's RBAC permissions. Roles are generated from this table and checked against it.
 
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
 pub use crate::injection::WEBHOOK_CONFIGURATIONS;
 
-/// Where a rule is needed.
+/// The scope in which an RBAC rule applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// In every namespace that is looked after: a Role in each, or one ClusterRole when that is all of them.
+    /// Every watched namespace. The rule is in one Role per namespace, or in a ClusterRole if all
+    /// namespaces are watched.
     Watched,
-    /// In the operator's own namespace: always a Role.
+    /// The operator's own namespace. The rule is always in a Role.
     Own,
-    /// For the whole cluster: always a ClusterRole.
+    /// The whole cluster. The rule is always in a ClusterRole.
     Cluster,
-    /// For the whole cluster, and only when all namespaces are looked after.
+    /// The whole cluster, but only if all namespaces are watched.
     AllNamespaces,
 }
 
-/// One thing the operator may do.
+/// An RBAC rule that the operator needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
     pub scope: Scope,
-    /// API group; empty for the core.
+    /// The API group. Empty for the core group.
     pub group: &'static str,
-    /// Resources, with their subresource.
+    /// The resources, including any `/subresource` suffix.
     pub resources: &'static [&'static str],
-    /// Names the rule is limited to; empty for all.
+    /// The `resourceNames` that the rule is limited to. Empty means all names.
     pub names: &'static [&'static str],
     pub verbs: &'static [&'static str],
-    /// What it is for; shown in the documentation.
+    /// The purpose of the rule, shown in the documentation.
     pub reason: &'static str,
 }
 
-/// Name of the definition of GroupMembers.
+/// Name of the GroupMember CRD.
 pub const MEMBER_DEFINITION: &str = "groupmembers.getvpn.dev";
 
-/// Name of the lease of the operator that acts.
+/// Name of the operator's leader election Lease.
 pub const LEASE: &str = "getvpn-operator";
 
-/// Name of the Secret with the authority and certificate of the webhook and the enrolment endpoint.
+/// Name of the Secret with the CA and the serving certificate for the webhook and the enrolment
+/// endpoint.
 pub const SERVING_SECRET: &str = "getvpn-operator-serving";
 
-/// Everything the operator may do, and why.
+/// All RBAC rules of the operator, each with its purpose.
 pub const RULES: &[Rule] = &[
-    // The three kinds.
+    // Permissions on the custom resources.
     Rule {
-        // A Role goes with its namespace, and may go before the groups there: nobody could remove their finalizer then.
+        // This rule is cluster-wide because deleting a namespace may remove its Role before its
+        // groups. The operator could then not remove their finalizers.
         scope: Scope::Cluster,
         group: "getvpn.dev",
         resources: &["getvpngroups"],
@@ -81,7 +84,7 @@ pub const RULES: &[Rule] = &[
         verbs: &["update"],
         reason: "owns objects whose deletion holds up the group's, where the cluster enforces this",
     },
-    // The label `getvpn.dev/injection=protect`.
+    // Permissions for namespaces labelled `getvpn.dev/injection=protect`.
     Rule {
         scope: Scope::Own,
         group: "getvpn.dev",
@@ -106,7 +109,7 @@ pub const RULES: &[Rule] = &[
         verbs: &["list"],
         reason: "checks for a default StorageClass before it creates the group `cluster`",
     },
-    // Key servers.
+    // Permissions for running key servers.
     Rule {
         scope: Scope::Watched,
         group: "apps",
@@ -171,7 +174,7 @@ pub const RULES: &[Rule] = &[
         verbs: &["create", "patch"],
         reason: "tells users what happened",
     },
-    // Members.
+    // Permissions for serving members.
     Rule {
         scope: Scope::Watched,
         group: "discovery.k8s.io",
@@ -197,7 +200,7 @@ pub const RULES: &[Rule] = &[
         reason: "tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet",
     },
     Rule {
-        // Members in a few namespaces are probed as well.
+        // Node addresses are needed for kubelet probes even if only some namespaces are watched.
         scope: Scope::Cluster,
         group: "",
         resources: &["nodes"],
@@ -264,7 +267,7 @@ pub const RULES: &[Rule] = &[
         verbs: &["get"],
         reason: "is ready when the API server judges pods by GroupMembers, at most half a minute after they were defined",
     },
-    // The operator itself.
+    // Permissions for the operator's own objects.
     Rule {
         scope: Scope::Own,
         group: "",
@@ -299,7 +302,7 @@ pub const RULES: &[Rule] = &[
     },
 ];
 
-/// The rules of a scope, as a Role or ClusterRole holds them.
+/// Returns the rules of `scope` in the form used by a Role or ClusterRole.
 pub fn policy_rules(scope: Scope) -> Vec<PolicyRule> {
     let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
     RULES

@@ -1,37 +1,37 @@
-//! Objects that were not accepted, and why.
+//! Validation errors for rejected custom resources.
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// Why an object was not accepted: the reasons of its `Accepted` or `PolicyAccepted` condition.
+/// The reason for rejecting an object, as reported in its `Accepted` or `PolicyAccepted` condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// A group that shares key servers must say who may join.
+    /// The group shares key servers but has authorization disabled.
     AuthorizationRequired,
     /// Another group on the same key servers has the same `groupID`.
     GroupIdConflict,
-    /// The group named by a reference does not exist.
+    /// The referenced group does not exist.
     GroupNotFound,
-    /// The group named by a reference cannot be used this way.
+    /// The referenced group exists but is incompatible with the referencing object.
     InvalidReference,
-    /// A value slipped past the admission rules.
+    /// A field has an invalid value that the admission rules did not catch.
     InvalidValue,
-    /// The lifetime of a key does not fit the delays or the key encryption key of the group.
+    /// The TEK lifetime conflicts with the group's rekey delays or KEK lifetime.
     LifetimeConflict,
     /// Accepting the object would exceed a limit of the group.
     LimitExceeded,
-    /// No SecurityAssociation names the group.
+    /// The group has no accepted SecurityAssociation.
     NoSecurityAssociations,
-    /// The group is in another namespace, and does not allow this one.
+    /// The group is in another namespace and does not allow the object's namespace.
     NotAllowed,
-    /// Another object of the group has the same `order`.
+    /// Another SecurityAssociation of the group has the same `order`.
     OrderConflict,
-    /// A Deny in front hides every Permit of the object.
+    /// Earlier Deny rules shadow every Permit rule of the SecurityAssociation.
     Shadowed,
 }
 
 impl Reason {
-    /// The word in the condition.
+    /// Returns the string for the condition's `reason` field.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::AuthorizationRequired => "AuthorizationRequired",
@@ -49,27 +49,28 @@ impl Reason {
     }
 }
 
-/// One object that was not accepted.
+/// The validation error of one rejected object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} `{name}`: {field}: {message}")]
 pub struct Rejection {
     pub kind: &'static str,
     pub name: String,
-    /// The field at fault.
+    /// Path of the invalid field.
     pub field: String,
-    /// The reason of its condition.
+    /// The reason reported in the object's condition.
     pub reason: Reason,
-    /// What is wrong, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
 }
 
 impl Rejection {
-    /// The field and what is wrong with it, for a reader who knows the object.
+    /// Formats the rejection as `field: message`, without the object's kind and name.
     pub fn fault(&self) -> String {
         format!("{}: {}", self.field, self.message)
     }
 
-    /// Whether it names something that is missing or cannot be used: that never changes by itself.
+    /// Returns whether the object references a missing or unusable group, which only a user can
+    /// fix.
     pub(crate) fn is_of_reference(&self) -> bool {
         matches!(
             self.reason,
@@ -78,9 +79,9 @@ impl Rejection {
     }
 }
 
-/// A resource that can be refused.
+/// A custom resource that validation can reject.
 pub(crate) trait Refuse {
-    /// Its kind and its metadata.
+    /// Returns the resource's kind and metadata.
     fn identity(&self) -> (&'static str, &ObjectMeta);
 
     fn refuse(&self, field: &str, reason: Reason, message: impl Into<String>) -> Rejection {

@@ -1,4 +1,4 @@
-//! Which GroupMembers a pod belongs to.
+//! Determines which GroupMembers select a pod.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,16 +9,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::conditions::holds;
 use crate::{labels, sharing};
 
-/// The condition of a GroupMember of a gateway or VM. It stays while there is the GroupMember.
+/// Condition type that marks the GroupMember of a gateway or VM. Once set, it stays until the
+/// GroupMember is deleted.
 pub const GATEWAY: &str = "Gateway";
 
-/// Whether it is that of a gateway or VM.
+/// Returns whether `member` represents a gateway or VM.
 pub fn is_gateway(member: &GroupMember) -> bool {
     let status = member.status.as_ref();
     member.spec.pod_selector.is_none() && status.is_some_and(|it| holds(&it.conditions, GATEWAY))
 }
 
-/// What a pod is chosen by.
+/// The labels and annotations by which a pod is selected.
 #[derive(Clone, Copy, Debug)]
 pub struct PodLabels<'a> {
     pub labels: &'a BTreeMap<String, String>,
@@ -33,7 +34,7 @@ impl<'a> PodLabels<'a> {
         }
     }
 
-    /// The GroupMembers its annotation names, each once, in order.
+    /// Returns the GroupMember names in the pod's annotation, in order and without duplicates.
     pub fn named(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         let text = self.annotations.get(labels::GROUP_MEMBERS);
@@ -47,29 +48,29 @@ impl<'a> PodLabels<'a> {
     }
 }
 
-/// Whether the pod takes part by this GroupMember.
+/// Returns whether the pod has the membership label of the GroupMember `member`.
 pub fn belongs(pod: &Pod, member: &str) -> bool {
     labels::get(&pod.metadata, &labels::membership(member)).is_some()
 }
 
-/// Whether a pod may get a sidecar at all: it did not opt out, and is no key server.
+/// Returns whether a pod is eligible for injection: it has not opted out and is not a key server.
 pub fn takes_part(pod: PodLabels<'_>) -> bool {
     let is = |label: &str, value: &str| pod.labels.get(label).map(String::as_str) == Some(value);
     !is(labels::INJECT, labels::DISABLED) && !is(labels::ROLE, labels::KEY_SERVER)
 }
 
-/// The GroupMembers of a namespace, arranged so that those of a pod are found without a look at each of them.
+/// An index of a namespace's GroupMembers that finds the matches for a pod without a full scan.
 #[derive(Clone, Debug, Default)]
 pub struct Selectors<'a> {
     by_name: BTreeMap<&'a str, &'a GroupMember>,
-    /// Those that ask for labels, by one of them.
+    /// GroupMembers with a non-empty selector, indexed by one of the selector's labels.
     by_label: HashMap<(&'a str, &'a str), Vec<&'a GroupMember>>,
-    /// Those that ask for none.
+    /// GroupMembers with an empty selector, which matches all pods.
     of_all_pods: Vec<&'a GroupMember>,
 }
 
 impl<'a> Selectors<'a> {
-    /// Arranges the GroupMembers of one namespace.
+    /// Indexes the GroupMembers of one namespace.
     pub fn new(members: impl IntoIterator<Item = &'a GroupMember>) -> Self {
         let members: Vec<&GroupMember> = members.into_iter().collect();
         let mut arranged = Self::default();
@@ -84,11 +85,13 @@ impl<'a> Selectors<'a> {
         for member in members {
             let name = member.metadata.name.as_deref().unwrap_or_default();
             arranged.by_name.insert(name, member);
-            // Many ask for the label of the application they are all part of: the one that few ask for tells them apart.
+            // Index each GroupMember by its rarest label, because many selectors share an
+            // application-wide label.
             let all = labels(&member).map(|(label, value)| (label.as_str(), value.as_str()));
             match all.min_by_key(|label| count.get(label)) {
                 Some(label) => arranged.by_label.entry(label).or_default().push(member),
-                // No selector fits nothing, an empty one everything, as everywhere in Kubernetes.
+                // As usual in Kubernetes, an empty selector matches all pods and an absent selector
+                // matches none.
                 None if member.spec.pod_selector.is_some() => arranged.of_all_pods.push(member),
                 None => {}
             }
@@ -100,9 +103,12 @@ impl<'a> Selectors<'a> {
         self.by_name.get(name).copied()
     }
 
-    /// The GroupMembers of a pod, by name: those its annotation names, and those whose selector it fits. Empty for a pod
-    /// that does not take part.
-    /// Errors: What to say to the user when the annotation names one that is not there, or that is no pod's.
+    /// Returns the GroupMembers that the pod's annotation references or whose selector matches the
+    /// pod, sorted by name. The list is empty for a pod that is not eligible for injection.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the annotation references a missing GroupMember or that of
+    /// a gateway or VM.
     pub fn of_pod(&self, pod: PodLabels<'_>) -> Result<Vec<&'a GroupMember>, String> {
         if !takes_part(pod) {
             return Ok(Vec::new());
@@ -131,7 +137,7 @@ impl<'a> Selectors<'a> {
         Ok(chosen)
     }
 
-    /// Those whose selector is to be compared with the pod.
+    /// Returns the GroupMembers whose selector might match `pod` according to the index.
     fn candidates(&self, pod: PodLabels<'_>) -> Vec<&'a GroupMember> {
         let labels = pod.labels.iter();
         let asked = labels.filter_map(|(label, value)| {
@@ -143,7 +149,8 @@ impl<'a> Selectors<'a> {
     }
 }
 
-/// Which pods the GroupMembers of a group choose, for its status: the API server judges pods by it. As many as a status takes.
+/// Returns the selectors of a group's GroupMembers for the group's status, truncated to the status
+/// limit. The API server's admission policy matches pods against these selectors.
 pub fn pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,
@@ -169,14 +176,14 @@ pub fn pod_selectors<'a>(
         .collect()
 }
 
-/// Whether the member's selector fits the pod.
+/// Returns whether the GroupMember's selector matches the pod.
 fn fits(pod: PodLabels<'_>, member: &GroupMember) -> bool {
     let selector = member.spec.pod_selector.as_ref();
     selector.is_some_and(|selector| labels::fit(pod.labels, &selector.match_labels))
 }
 
-/// A name that somebody wrote into a pod, for messages: what cannot be a name is not repeated, as messages become Events that
-/// others read.
+/// Returns a user-supplied name for use in a message, or `?` if it is not a valid name. Messages
+/// become Events that other users read.
 pub(super) fn shown(name: &str) -> &str {
     let plain = |octet: u8| octet.is_ascii_alphanumeric() || b"-._".contains(&octet);
     if name.len() <= 253 && name.bytes().all(plain) {

@@ -1,7 +1,7 @@
-//! Which Services members translate themselves, and where to.
+//! Determines which Services members translate (DNAT) themselves, and to which endpoints.
 //!
-//! [`candidates`] looks at a namespace once, for all of its pods. [`feed_services`] prepares them for the feed, and [`for_place`]
-//! for one member of an earlier release.
+//! [`candidates`] scans a namespace once for all of its pods. [`feed_services`] converts the result
+//! for the feed. [`for_location`] converts it for a single member from an earlier release.
 
 mod node_ports;
 mod ports;
@@ -27,7 +27,7 @@ pub use node_ports::node_port_flows;
 pub use ports::{FeedService, feed_services};
 pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
 
-/// The label by which an EndpointSlice names its Service (Kubernetes, EndpointSlices).
+/// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// A pod that is a member of a group.
@@ -37,10 +37,10 @@ pub struct MemberPod<'a> {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Where a pod runs.
+/// The node and zone in which a pod runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// Name of its node.
+    /// Name of the pod's node.
     pub node: String,
     /// The node's zone, if it has one.
     pub zone: Option<String>,
@@ -48,14 +48,14 @@ pub struct Place {
     pub node_addresses: Vec<IpAddr>,
 }
 
-/// A Service that members may have to translate, before it is known from where.
+/// A Service that members may have to translate, independent of any member's location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     name: String,
-    /// Members are behind it, or may come to be.
+    /// Whether member pods are, or may become, endpoints of the Service.
     leads_to_members: bool,
     addresses: Vec<IpAddr>,
-    /// Those of `addresses` that are in `spec.externalIPs`.
+    /// The subset of `addresses` that comes from `spec.externalIPs`.
     external_addresses: Vec<IpAddr>,
     affinity_seconds: Option<u32>,
     only_this_node: bool,
@@ -63,8 +63,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the Service for pods of other namespaces. The author of a Service can write any address into `externalIPs`, and
-    /// must not redirect their traffic.
+    /// Returns a copy without `externalIPs`, for pods in other namespaces. A Service's author can
+    /// list any address there and must not be able to redirect other namespaces' traffic.
     pub fn for_other_namespaces(&self) -> Self {
         let mut service = self.clone();
         let external = std::mem::take(&mut service.external_addresses);
@@ -78,19 +78,20 @@ struct CandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    /// Has no frontends.
+    /// The endpoints that serve this port. The `frontends` set is always empty.
     served_by: feed::Port,
 }
 
-/// The Services of one namespace that members translate. A Service counts when
+/// Returns the Services in one namespace that members translate. A Service qualifies if:
 ///
 /// * one of its endpoints is a member,
-/// * its selector fits a member,
-/// * whatever its selector fits is chosen by a GroupMember, so that its first endpoint will be a member, or
-/// * its address or one of its endpoints is in `networks`, those of the groups' rules, whoever is there.
+/// * its selector matches a member,
+/// * a GroupMember selects every pod that its selector matches, so that its first endpoint will be
+///   a member, or
+/// * its address or an endpoint, member or not, is in the `networks` of the groups' rules.
 ///
-/// All but the first keep a Service in the list while it has no endpoints: a packet to it must not reach the node, which
-/// learns of new endpoints by itself.
+/// The last three criteria also keep a Service that has no endpoints. Packets to such a Service
+/// must not reach the node, which learns of new endpoints independently.
 pub fn candidates(
     services: &[&Service],
     slices: &[&EndpointSlice],
@@ -143,7 +144,8 @@ fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Whether the operator made it. Members talk to key servers past all rules.
+/// Returns whether the operator created the Service for key servers. Traffic to key servers
+/// bypasses all rules.
 fn is_of_key_servers(service: &Service) -> bool {
     labels::fit(labels::of(&service.metadata), &labels::of_operator())
 }
@@ -168,7 +170,7 @@ fn candidate(
     let spec = service.spec.as_ref()?;
     let addresses = addresses(service);
     if addresses.is_empty() {
-        // Headless, or a name of something outside.
+        // Headless and ExternalName Services have no address to translate.
         return None;
     }
     let affinity_seconds = (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
@@ -176,7 +178,7 @@ fn candidate(
             .as_ref()
             .and_then(|config| config.client_ip.as_ref()?.timeout_seconds)
             .and_then(|seconds| u32::try_from(seconds).ok())
-            // The API server's default.
+            // Three hours is the API server's default session affinity timeout.
             .unwrap_or(10_800)
     });
     let mut ports: Vec<CandidatePort> = spec
@@ -203,7 +205,7 @@ fn candidate(
     })
 }
 
-/// All addresses at which the Service is reached from within the cluster.
+/// Returns all addresses at which the Service is reachable from within the cluster.
 fn addresses(service: &Service) -> Vec<IpAddr> {
     let Some(spec) = &service.spec else {
         return Vec::new();
@@ -213,7 +215,8 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
         .iter()
         .filter_map(|status| status.load_balancer.as_ref()?.ingress.as_ref())
         .flatten()
-        // `Proxy` sends everything through the balancer, which is then not to be passed by.
+        // With `ipMode: Proxy`, all traffic must pass through the load balancer, so members must
+        // not translate its address.
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|ingress| ingress.ip.as_ref());
     let external = spec.external_ips.iter().flatten();
@@ -250,7 +253,8 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
         let here = slice.endpoints.iter();
         endpoints.extend(here.flat_map(|endpoint| candidate_endpoints(endpoint, target)));
     }
-    // An endpoint that two slices name for a moment counts once, and as ready if one of them says so.
+    // An endpoint can briefly appear in two slices. Keep one entry, which is ready if either slice
+    // reports it as ready.
     endpoints.sort();
     endpoints.dedup_by_key(|endpoint| endpoint.address);
     Some(CandidatePort {
@@ -266,7 +270,8 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
 
 fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
-    // What is not said is true (Kubernetes, EndpointSlice API); `serving` is what `ready` is.
+    // In the EndpointSlice API, an unset `ready` means true, and an unset `serving` defaults to
+    // `ready`.
     let ready = conditions.ready.unwrap_or(true);
     let serving = conditions.serving.unwrap_or(ready);
     let state = if ready {
@@ -306,13 +311,13 @@ pub(crate) fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     }
 }
 
-/// A port that can be used.
+/// Converts `port` to a `u16`. Returns `None` if it is zero or out of range.
 pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// What a pod at `place` translates. Services at addresses that are `left_to_node` are not among it, unless members are
-/// behind them.
+/// Returns the Services that a pod at `location` translates. A Service with an address in
+/// `node_translated` is omitted unless it targets members.
 pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr]) -> Services {
     let is_left = |address: &IpAddr| left_to_node.contains(address);
     let services: Vec<Translated> = candidates
@@ -347,7 +352,7 @@ pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr
     }
 }
 
-/// Returns the endpoints that kube-proxy would use at `place`.
+/// Returns the endpoints that kube-proxy would use at `location`.
 fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpoint> {
     let (local, zone) = (candidate.only_this_node, place.zone.as_deref());
     let near = port
@@ -362,7 +367,7 @@ fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpo
     .collect()
 }
 
-/// Returns the number of a port that may be given by one of the names in `named`.
+/// Resolves a numeric or named port. Names are looked up in `container_ports`.
 pub(crate) fn resolve_port(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),

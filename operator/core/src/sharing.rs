@@ -1,6 +1,7 @@
-//! Groups that pods of other namespaces may join.
+//! Cross-namespace groups, which pods in other namespaces may join.
 //!
-//! Both sides consent: the group allows the namespace, and a GroupMember of that namespace names the group.
+//! Both sides must consent: the group allows the namespace, and a GroupMember in that namespace
+//! references the group.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -30,7 +31,7 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the key of the group that `member` names.
+    /// Returns the key of the group that `member` references.
     pub fn of_member(member: &'a GroupMember) -> Self {
         let reference = &member.spec.group_ref;
         let named = reference.namespace.as_deref();
@@ -40,7 +41,7 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the key of the group that `association` names.
+    /// Returns the key of the group that `association` references.
     pub fn of_association(association: &'a SecurityAssociation) -> Self {
         Self {
             namespace: namespace(&association.metadata),
@@ -48,7 +49,8 @@ impl<'a> GroupKey<'a> {
         }
     }
 
-    /// Returns the directory for the group's certificates in a pod of `namespace`. Names of groups have no dot.
+    /// Returns the directory name for the group's certificates in a pod of `namespace`. Group names
+    /// cannot contain a dot, so the result is unambiguous.
     pub fn directory(self, namespace: &str) -> String {
         if self.namespace == namespace {
             self.name.to_owned()
@@ -64,28 +66,30 @@ impl fmt::Display for GroupKey<'_> {
     }
 }
 
-/// Returns the namespace of an object. Files may leave it out.
+/// Returns an object's namespace, or `default` for a manifest that omits it.
 pub(crate) fn namespace(metadata: &ObjectMeta) -> &str {
     metadata.namespace.as_deref().unwrap_or("default")
 }
 
-/// Returns whether `member` names a group in another namespace.
+/// Returns whether `member` references a group in another namespace.
 pub fn is_foreign(member: &GroupMember) -> bool {
     GroupKey::of_member(member).namespace != namespace(&member.metadata)
 }
 
-/// Returns whether `member` names the group `name` of its own namespace.
+/// Returns whether `member` references the group `name` in its own namespace.
 pub fn names_local_group(member: &GroupMember, name: &str) -> bool {
     member.spec.group_ref.name == name && !is_foreign(member)
 }
 
-/// Returns whether other namespaces may have certificates of the group. These stay valid after `allowedNamespaces` is removed.
+/// Returns whether the group is or was shared with other namespaces. Their certificates stay valid
+/// after `allowedNamespaces` is removed.
 pub fn was_shared(group: &GetVpnGroup) -> bool {
     let status = group.status.as_ref();
     group.spec.allowed_namespaces.is_some() || status.is_some_and(|it| it.namespaces.is_some())
 }
 
-/// Returns whether the operator issues all certificates of the group, so that each names its member's namespace.
+/// Returns whether the operator issues all of the group's certificates, which guarantees that each
+/// contains its member's namespace.
 pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.as_ref();
@@ -105,7 +109,8 @@ pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
     })
 }
 
-/// Like [`allows`], for files, which do not have the labels of namespaces: every selector matches.
+/// Like [`allows`], but assumes that every selector matches. Used for manifest files, where
+/// namespace labels are unknown.
 pub(crate) fn may_allow(group: &GetVpnGroup, namespace: &str) -> bool {
     allows_if(group, namespace, |_| true)
 }
@@ -123,7 +128,8 @@ fn allows_if(
         })
 }
 
-/// Returns the namespaces whose members the key servers admit, given all `known` ones. `None` means that they admit all.
+/// Returns the namespaces whose members the key servers must accept, or `None` for no restriction.
+/// `known` lists all namespaces with their labels.
 pub fn admitted_namespaces<'a>(
     group: &GetVpnGroup,
     known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
@@ -148,8 +154,9 @@ pub fn requires_node(group: &GetVpnGroup, namespace: &str) -> bool {
         && allowed(group).is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
 }
 
-/// Checks a GroupMember that names a group in another namespace. `group` is that group if it exists and allows the namespace.
-/// The error does not tell these two cases apart, so a namespace cannot find out which groups exist.
+/// Checks a GroupMember that references a group in another namespace. `group` is `None` if the
+/// group is missing or does not allow the namespace. Both cases return the same error, so that a
+/// namespace cannot discover which groups exist.
 pub(crate) fn check<'a>(
     member: &GroupMember,
     group: Option<&'a GetVpnGroup>,

@@ -1,23 +1,23 @@
-//! What makes the programs of a pod send traces.
+//! Configures the processes in a pod to export OpenTelemetry traces.
 
 use k8s_openapi::api::core::v1::{ConfigMapVolumeSource, Volume};
 
-/// Where the authorities of a collector's certificate are mounted.
+/// Mount path of the trace collector's CA bundle.
 const DIRECTORY: &str = "/run/getvpn/collector";
-/// The entry of their ConfigMap, and name of the file.
+/// ConfigMap key and file name of the trace collector's CA bundle.
 const FILE: &str = "ca.crt";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     pub endpoint: String,
-    /// ConfigMap in each pod's namespace whose entry `ca.crt` has the authorities of its certificate; without it those that
-    /// everybody trusts.
+    /// Name of a ConfigMap in each pod's namespace with the collector's CA bundle under `ca.crt`.
+    /// If `None`, the public root CAs are trusted.
     pub authorities: Option<String>,
 }
 
 impl Collector {
-    /// Environment variables that name the collector and say which pod it is that sends. `namespace` and `pod` may refer to
-    /// variables that stand before these, as `$(NAME)`.
+    /// Returns the environment variables that set the collector's endpoint and identify the sending
+    /// pod. `namespace` and `pod` may reference earlier variables as `$(NAME)`.
     pub(crate) fn environment(&self, namespace: &str, pod: &str) -> Vec<(&'static str, String)> {
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", self.endpoint.clone()),
@@ -32,8 +32,8 @@ impl Collector {
         variables
     }
 
-    /// The volume called `name` with its authorities, if it has its own, and where it is mounted. Pods start without the
-    /// ConfigMap, too.
+    /// Returns the volume with the collector's CA bundle and its mount path, if a bundle is
+    /// configured. The volume is optional, so pods start even without the ConfigMap.
     pub(crate) fn volume(&self, name: &str) -> Option<(Volume, &'static str)> {
         let authorities = self.authorities.as_ref()?;
         let volume = Volume {

@@ -1,4 +1,5 @@
-//! Versions of programs that work together, and what a feature needs.
+//! Checks version skew between members and key servers, and the minimum member version for each
+//! feature.
 
 use std::str::FromStr;
 
@@ -6,11 +7,11 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, MulticastDeliver
 
 use crate::lists::first_few;
 
-/// A version `MAJOR.MINOR.PATCH`. What follows a `-` or `+` does not count.
+/// A `MAJOR.MINOR.PATCH` version. Pre-release and build suffixes are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u64, u64, u64);
 
-/// A text that is no version.
+/// An error parsing a version string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a version is three numbers with dots between")]
 pub struct NoVersion;
@@ -32,15 +33,15 @@ impl FromStr for Version {
     }
 }
 
-/// A program that tells its version, or told nothing that can be read.
+/// The version string that a member or key server reported, which may be unparsable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Told<'a> {
     pub name: &'a str,
     pub version: &'a str,
 }
 
-/// Members that are newer than the oldest of the key servers, in words: a message of theirs may be unknown to it, so
-/// key servers go first.
+/// Returns a message listing the members that are newer than the oldest key server. Key servers
+/// must be upgraded first, because they may not understand a newer member's messages.
 pub fn ahead<'a>(
     members: impl IntoIterator<Item = Told<'a>>,
     key_servers: impl IntoIterator<Item = Told<'a>>,
@@ -62,7 +63,8 @@ pub fn ahead<'a>(
     ))
 }
 
-/// Members that are too old for something that is asked of them, in words. A member that told no version says nothing.
+/// Returns a message listing the members that are too old for a configured feature. Members without
+/// a valid version are ignored.
 pub fn too_old<'a>(
     members: impl IntoIterator<Item = Told<'a>>,
     group: &GetVpnGroup,
@@ -86,10 +88,11 @@ pub fn too_old<'a>(
     ))
 }
 
-/// The first version whose members have a roster.
+/// The first member version that supports the roster.
 const ROSTER: Version = Version(0, 2, 0);
 
-/// Returns a message that names the members that would ignore a rule between members.
+/// Returns a message listing the members that are too old for a `between: Members` rule and would
+/// ignore it.
 pub fn without_roster<'a>(members: impl IntoIterator<Item = Told<'a>>) -> Option<String> {
     let old = members.into_iter().filter(|it| {
         it.version
@@ -103,7 +106,8 @@ pub fn without_roster<'a>(members: impl IntoIterator<Item = Told<'a>>) -> Option
     ))
 }
 
-/// What needs a member of some version. What a later version brings is added here.
+/// The minimum member version that a feature requires. Add an entry to `MIN_VERSIONS` for each new
+/// feature.
 struct Floor {
     feature: &'static str,
     version: Version,

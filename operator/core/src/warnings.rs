@@ -1,4 +1,4 @@
-//! What is allowed in a policy and yet deserves a look.
+//! Warnings about policy rules that are valid but may be mistakes.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,7 @@ use crate::expand::covers;
 use crate::flow::port_words;
 use crate::lists::join;
 
-/// IPv4 networks that no public host has an address in: RFC 6890 and multicast.
+/// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
 const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
     ([10, 0, 0, 0], 8),
     ([100, 64, 0, 0], 10),
@@ -25,7 +25,7 @@ const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
     ([240, 0, 0, 0], 4),
 ];
 
-/// The same for IPv6, by the first two groups.
+/// Non-public IPv6 networks, each given as its first two 16-bit groups and prefix length.
 const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
     ([0xfc00, 0], 7),
     ([0xfe80, 0], 10),
@@ -33,17 +33,18 @@ const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
     ([0x2001, 0x0db8], 32),
 ];
 
-/// Permit rules of one object from which a summary is worth while.
+/// Minimum number of permit rules in one SecurityAssociation for which prefix aggregation is
+/// suggested.
 const MANY_NETWORKS: usize = 4;
 
-/// The rules of one accepted object, those for the way back included.
+/// The rules of one accepted SecurityAssociation, including mirror rules.
 pub(crate) struct Object {
     pub(crate) name: String,
-    /// Its rules, in order.
+    /// The rules in evaluation order.
     pub(crate) rules: Vec<Rule>,
 }
 
-/// Advice about the accepted objects of a group, by object: names of objects with messages.
+/// Returns the warnings for a group's accepted SecurityAssociations, as `(object name, message)`.
 pub(crate) fn policy_warnings(objects: &[Object]) -> Vec<(String, String)> {
     let permits = |object: &Object| -> Vec<Rule> {
         let permit = |rule: &&Rule| rule.action == Action::Permit;
@@ -63,12 +64,13 @@ pub(crate) fn policy_warnings(objects: &[Object]) -> Vec<(String, String)> {
     found
 }
 
-/// Outer headers show the addresses of hosts, which is fit for a private network only.
+/// Warns about a rule that covers public addresses. The outer IP header preserves the hosts'
+/// addresses, which is suitable only for private networks.
 fn exposure(rule: &Rule) -> Option<String> {
     let public = [rule.source, rule.destination]
         .into_iter()
         .find(|network| !is_private(network))?;
-    // The rule for the way back has the same ends.
+    // Skip generated mirror rules, which cover the same networks as their originals.
     (!rule.name.contains('.') && !rule.is_between_members()).then(|| {
         format!(
             "rule `{}` covers public addresses (`{public}`): encrypted packets show the addresses of hosts, so send them \
@@ -91,7 +93,8 @@ fn is_private(network: &IpNet) -> bool {
     }
 }
 
-/// A rule whose ends differ needs one for the way back, unless nobody answers from its destination.
+/// Warns if no permit rule covers the reverse direction of `rule`. Multicast rules are exempt,
+/// because a multicast address is never a source.
 fn missing_mirror(rule: &Rule, permits: &[Rule]) -> Option<String> {
     let back = Rule {
         source: rule.destination,
@@ -123,7 +126,7 @@ fn ports(ranges: &[(u16, u16)]) -> String {
     }
 }
 
-/// Many rules for adjacent networks do what few for wider ones would.
+/// Suggests replacing many rules for adjacent networks with a few aggregated prefixes.
 fn summary(permits: &[Rule]) -> Option<String> {
     let networks: Vec<IpNet> = permits
         .iter()

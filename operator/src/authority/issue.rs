@@ -1,4 +1,4 @@
-//! Makes authorities, and certificates under them.
+//! Generates CAs and issues certificates.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use runtime::pem;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
-/// Life of an authority: ten years.
+/// Lifetime of a CA certificate: ten years.
 const AUTHORITY_SECONDS: u64 = 10 * 365 * 24 * 3600;
-/// How far clocks may differ: certificates are valid from this long before they were made.
+/// Allowed clock skew. The `notBefore` of every certificate is backdated by this much.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
-/// Organization in every subject.
+/// Organization (O) in every certificate subject.
 const ORGANIZATION: &str = "getvpn";
 
-/// Why there is no certificate.
+/// An error from issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// The certificate request cannot be read, or its signature is wrong.
+    /// The CSR cannot be parsed, or its signature is invalid.
     #[error("the certificate request cannot be used: {0}")]
     Request(String),
-    /// The request asks for other names than the one it may have.
+    /// The subject alternative names of the CSR differ from the single permitted DNS name.
     #[error(
         "the certificate request must ask for the one DNS name `{expected}` and asks for {asked}"
     )]
     Names {
-        /// The name it may have.
+        /// The only DNS name that the CSR may contain.
         expected: String,
         asked: String,
     },
@@ -37,18 +37,18 @@ pub enum IssueError {
     Library(#[from] rcgen::Error),
 }
 
-/// What a certificate is for.
+/// The intended use of a certificate, which determines its extended key usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Both ends of TLS, or an end of IKE.
+    /// TLS client and server authentication, or IKE authentication.
     Peer,
-    /// The client's end of TLS only.
+    /// TLS client authentication only.
     Client,
-    /// The server's end of TLS only.
+    /// TLS server authentication only.
     Server,
 }
 
-/// Whom a certificate is for.
+/// The subject and DNS names of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     pub common_name: String,
@@ -56,7 +56,7 @@ pub struct Subject {
     pub dns_names: Vec<String>,
 }
 
-/// A certificate with its key.
+/// A newly issued certificate and its private key.
 pub struct Issued {
     /// The certificate in PEM.
     pub certificate: String,
@@ -64,14 +64,14 @@ pub struct Issued {
     pub key: Zeroizing<String>,
 }
 
-/// An authority that can issue.
+/// A CA certificate with its signing key.
 pub struct Authority {
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// A new authority with a new key: its certificate and its key, in PEM.
+    /// Generates a self-signed CA. Returns its certificate and private key in PEM.
     pub fn generate(
         common_name: &str,
         now: Duration,
@@ -84,8 +84,8 @@ impl Authority {
         Ok((certificate, Zeroizing::new(key.serialize_pem())))
     }
 
-    /// The authority of a certificate and its key.
-    /// Errors: [`IssueError::Library`] when one cannot be read.
+    /// Loads a CA from a PEM certificate and key. Fails with [`IssueError::Rcgen`] if either cannot
+    /// be parsed.
     pub fn load(certificate: &str, key: &str) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(key)?;
         Ok(Self {
@@ -94,13 +94,13 @@ impl Authority {
         })
     }
 
-    /// The authority's own certificate in PEM.
+    /// Returns the CA certificate in PEM.
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Issues a certificate with a new key.
-    /// Errors: [`IssueError::Library`] when a name is malformed.
+    /// Issues a certificate for a newly generated key. Fails with [`IssueError::Rcgen`] if a DNS
+    /// name is malformed.
     pub fn issue(
         &self,
         subject: &Subject,
@@ -117,7 +117,8 @@ impl Authority {
         })
     }
 
-    /// A certificate of the operator itself, from now on, with its key, as TLS takes them.
+    /// Issues a certificate for the operator, valid from now. Returns the chain and the key in the
+    /// DER form that rustls takes.
     pub fn certify_operator(
         &self,
         dns_names: Vec<String>,
@@ -134,8 +135,8 @@ impl Authority {
         Ok((chain, pem::private_key(issued.key.as_bytes(), "tls.key")?))
     }
 
-    /// Signs a request (PKCS#10, PEM) that asks for the DNS name `identity` and nothing else. Of the request only the
-    /// key is used.
+    /// Signs a CSR (PKCS#10, PEM) whose only subject alternative name is the DNS name `identity`.
+    /// Only the public key is copied from the CSR.
     pub fn sign_request(
         &self,
         request: &str,
@@ -166,8 +167,10 @@ impl Authority {
     }
 }
 
-/// The one DNS name that a request (PKCS#10, PEM) asks for.
-/// Errors: [`IssueError::Request`] when it cannot be read, is signed wrongly, or asks for something else.
+/// Returns the single DNS name in a CSR (PKCS#10, PEM).
+///
+/// Fails with [`IssueError::InvalidRequest`] if the CSR is malformed, has an invalid signature, or
+/// does not contain exactly one name of type DNS.
 pub fn requested_name(request: &str) -> Result<String, IssueError> {
     let request = CertificateSigningRequestParams::from_pem(request)
         .map_err(|error| IssueError::Request(error.to_string()))?;
@@ -257,7 +260,7 @@ mod tests {
         let pem = sign(&[IDENTITY]).expect("signed");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("certificate");
-        // The library writes the first part first.
+        // `x509_parser` prints the RDNs in encoding order, the reverse of the expected string.
         let subject = certificate.subject().to_string();
         let parts: Vec<&str> = subject.rsplit(", ").collect();
         let expected = operator_core::names::member_subject(IDENTITY, "wan", "voice");

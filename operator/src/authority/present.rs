@@ -1,12 +1,12 @@
-//! What a certificate that is there says about itself.
+//! Extracts the names, validity and issuer of an existing certificate.
 
 use operator_core::key_server::certificates::Present;
 use runtime::pem;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The facts about the first certificate in `pem`; none when it cannot be read. `authority` is the certificate, in PEM, of
-/// the authority that issues today.
+/// Summarizes the first certificate in `pem`, or returns `None` if it cannot be parsed. `ca` is the
+/// PEM certificate of the current CA.
 pub fn present(pem: &str, authority: &str) -> Option<Present> {
     let found = pem::certificates(pem.as_bytes(), "tls.crt").ok()?;
     let (_, certificate) = X509Certificate::from_der(found.first()?).ok()?;
@@ -27,8 +27,9 @@ pub fn present(pem: &str, authority: &str) -> Option<Present> {
     })
 }
 
-/// Whether `certificate` names the key of `authority` as its issuer's (RFC 5280 §4.2.1.1). An authority that was made again
-/// has its old name and another key.
+/// Returns whether the Authority Key Identifier of `certificate` matches the key of `ca`
+/// (RFC 5280 §4.2.1.1). Comparing names is not enough, because a recreated CA has the same name and
+/// a new key.
 fn names_key_of(certificate: &X509Certificate<'_>, authority: &str) -> bool {
     let found = pem::certificates(authority.as_bytes(), "ca.crt").unwrap_or_default();
     let Some(Ok((_, authority))) = found.first().map(|der| X509Certificate::from_der(der)) else {

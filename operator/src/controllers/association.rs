@@ -1,4 +1,5 @@
-//! Says of a SecurityAssociation whether its group took it.
+//! SecurityAssociation controller: reports in the status whether the group accepted the
+//! association.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use crate::error::Error;
 use crate::group_pods;
 use crate::status::{self, now};
 
-/// How often it is looked whether the status is what it should be. It may have been left alone because the watch still
-/// showed an earlier one.
+/// Interval between periodic status checks. A status update may have been skipped because the watch
+/// cache was stale.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How often an object that waits for pods to restart is checked.
+/// Requeue interval while the association waits for outdated member pods to restart.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(
@@ -55,7 +56,8 @@ pub(super) async fn reconcile(
         (_, Some(Err(rejections)), _) if !rejections.is_empty() => {
             Outcome::GroupNotServed(&rejections[0])
         }
-        // The watches do not show it yet; its own event follows.
+        // The watch cache does not have the object yet. Its watch event will trigger another
+        // reconcile.
         _ => return Ok(Action::await_change()),
     };
     let before = object.status.as_ref();

@@ -1,4 +1,5 @@
-//! Brings one group to what its resource asks for: key servers, Secrets, policy, rekeys on request, status and Events.
+//! GetVpnGroup controller: reconciles key servers, Secrets, policy, rekey requests, status and
+//! Events.
 
 mod admission;
 mod census;
@@ -46,9 +47,9 @@ use admission::Fault;
 use key_server_set::SetState;
 use program::{Programmed, Wanted};
 
-/// How often key servers are asked while nothing is under way: they tell nobody by themselves.
+/// Interval for polling the key servers of an idle group. Key servers do not push their state.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
-/// How often while something is under way.
+/// Polling interval while a rollout or migration is in progress.
 const SOON: Duration = Duration::from_secs(1);
 
 pub(super) async fn reconcile(
@@ -66,7 +67,8 @@ pub(super) async fn reconcile(
     .await?)
 }
 
-/// Everything else of the group goes with it by its owner references.
+/// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through
+/// their owner references.
 async fn clean_up(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
     let (own, name) = (group.namespace().unwrap_or_default(), group.name_any());
     worker.context.authorities.delete(&own, &name).await?;
@@ -100,20 +102,21 @@ async fn apply(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
     result
 }
 
-/// One pass over a group. Each step goes as far as it can, and what keeps it from more is in the status.
+/// One reconcile of a group. Each step makes as much progress as it can and records any blocker for
+/// the status.
 struct Reconciliation<'a> {
     group: &'a GetVpnGroup,
     worker: &'a Worker,
     own: &'a str,
     name: &'a str,
     paused: bool,
-    /// What the group asks for and cannot have.
+    /// Validation and admission errors in the group's spec.
     refusals: Vec<Rejection>,
-    /// What needs a person.
+    /// The first failure that requires manual intervention.
     failure: Option<Failure>,
-    /// What failed and may work the next time.
+    /// Message of a transient error that will be retried.
     retried: Option<String>,
-    /// The migration whose step the key servers are given.
+    /// The migration whose current step is applied to the key servers' policy.
     migration: Option<MigrationStatus>,
 }
 
@@ -123,7 +126,8 @@ impl Reconciliation<'_> {
         let namespace = self.worker.context.judgements.within(stores, self.own);
         let (all, findings) = (namespace.borrow_owner(), namespace.borrow_dependent());
         let Some(judged) = findings.judgement.find(self.name) else {
-            // The watch does not show it yet; its own event follows.
+            // The watch cache does not have the group yet. Its watch event will trigger another
+            // reconcile.
             return Ok(Action::requeue(SOON));
         };
         self.validate(judged, all);
@@ -134,7 +138,8 @@ impl Reconciliation<'_> {
         self.migration = migration::current(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply(policy.to_mut(), migration.step);
-            // A migration needs the current acknowledgements.
+            // Invalidate the cached member list, because a migration needs current
+            // acknowledgements.
             memory.members_listed.take_if(|_| migration.from.is_some());
         }
         let policy = policy.as_deref();
@@ -157,7 +162,8 @@ impl Reconciliation<'_> {
         if let Some(message) = self.retried {
             return Err(Error::Retried(message));
         }
-        // What needs a person is counted like all that does not work.
+        // Return failures that need manual intervention as errors too, so that the metrics count
+        // them.
         let stalled = self.failure.map(|failure| failure.message);
         if let Some(message) = stalled.or(programmed.refused) {
             return Err(Error::Stalled(message));
@@ -186,7 +192,7 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Whether other groups' key servers serve it.
+    /// Returns whether this group uses the key servers of another group.
     fn is_guest(&self) -> bool {
         self.group.spec.key_servers_from.is_some()
     }
@@ -207,7 +213,7 @@ impl Reconciliation<'_> {
                 .map_err(Fault::Error)
         } else {
             let (guests, _) = guests(host, &all.groups);
-            // What the status of others says may be old.
+            // Guest groups are derived from their specs, because their status may be stale.
             let (worker, group) = (self.worker, self.group);
             key_server_set::reconcile(worker, group, &guests, self.paused, &mut set, memory).await
         };
@@ -222,7 +228,8 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Pods of the namespace look for the operator's ConfigMap. One of somebody else may have its name.
+    /// Marks the group as stalled if a third-party ConfigMap has the name of the enrolment
+    /// ConfigMap that pods in this namespace need.
     fn check_enrolment(&mut self) {
         let (applier, own) = (&self.worker.applier, self.own);
         let injected = || ca_bundle::injected(&self.worker.context);
@@ -238,7 +245,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Returns the policy for the key servers, which admit only members of the `admitted` namespaces.
+    /// Returns the policy for the key servers, which admit only members of the `admitted`
+    /// namespaces.
     fn policy<'a>(
         &mut self,
         findings: &'a Findings<'_>,
@@ -275,7 +283,8 @@ impl Reconciliation<'_> {
             return programmed;
         };
         let (worker, observed) = (self.worker, &mut set.observed);
-        // First of all: what an earlier resource of a name left keeps the present one from being served.
+        // Remove stale groups first. State left by a deleted resource blocks a new group with the
+        // same name.
         if let Some(host) = judged.host.filter(|_| !self.is_guest()) {
             program::remove_foreign_groups(worker, self.own, &host.name_any(), dialled, observed)
                 .await;
@@ -289,7 +298,8 @@ impl Reconciliation<'_> {
         programmed
     }
 
-    /// Returns whether the group is migrating.
+    /// Updates the group's status and emits Events for changes. Returns whether the group is
+    /// migrating.
     async fn write_status(
         &self,
         judged: &JudgedGroup<'_>,

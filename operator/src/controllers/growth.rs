@@ -1,4 +1,5 @@
-//! How the operator's questions grow with the number of objects: in step, and not at all while nothing changes.
+//! Tests that the number of API requests grows at most linearly with the number of objects, and
+//! does not grow while nothing changes.
 
 use std::sync::Arc;
 
@@ -13,8 +14,9 @@ use crate::api_server::ApiServer;
 
 const PODS: &str = "/api/v1/namespaces/wan/pods";
 
-/// Looks after every GroupMember once, as after a change of their group. How many lists of pods it asked for, but for those that it
-/// asked for again because they were two seconds old, and how many objects it wrote.
+/// Reconciles every GroupMember once, as after a change to their group. Returns the number of pod
+/// list requests and the number of writes. Lists caused by expiry of the two-second cache are not
+/// counted.
 async fn look_at_all(server: &ApiServer, worker: &Arc<Worker>, count: usize) -> (usize, usize) {
     server.requests();
     let begun = runtime::clock::now();

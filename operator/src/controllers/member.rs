@@ -1,4 +1,4 @@
-//! Reports about the pods of a GroupMember.
+//! GroupMember controller: reports the state of the selected pods in the status.
 
 mod migration;
 
@@ -35,12 +35,13 @@ use crate::sharing;
 use crate::status::{self, now};
 use crate::unmarked::Pods;
 
-/// How often it is looked whether reports grew old.
+/// Requeue interval for detecting stale member reports.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How often while pods report flows, or have no sidecar: no watch shows that these are gone.
+/// Requeue interval while pods report flows or lack a sidecar, because no watch event signals the
+/// end of either.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Pods whose labels are looked at when a GroupMember chooses none.
+/// Maximum number of pods whose labels are inspected to diagnose a selector that matches nothing.
 const MOST_NEIGHBOURS: usize = 100;
 
 pub(super) async fn reconcile(
@@ -56,7 +57,8 @@ pub(super) async fn reconcile(
     let judged = context.judgements.within(stores, &own);
     let findings = judged.borrow_dependent();
     let rejection = findings.judgement.rejection("GroupMember", &name);
-    // A namespace learns nothing about a group that does not allow it.
+    // Resolve the group only if it allows this namespace, so that the status leaks nothing about
+    // other groups.
     let group = findings.catalog.group_of(&object).map(GroupKey::of);
     let group_object = group.and_then(|key| sharing::group(stores, key));
     let members = &findings.catalog.members;
@@ -72,7 +74,8 @@ pub(super) async fn reconcile(
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
-            // The probe of a pod that joined later tells of the groups it was made with.
+            // A pod's readiness probe covers only the groups it was created with, not groups that
+            // it joined later.
             view.ready &= registered.is_some() || belongs(pod, &name);
             if view.on_node
                 && view
@@ -85,7 +88,7 @@ pub(super) async fn reconcile(
             Some((view, Place::of(pod)))
         })
         .unzip();
-    // A group without a policy says itself why.
+    // If the group has no policy, the group's own status reports the reason.
     let of_group = group.map(|key| (context.judgements.within(stores, key.namespace), key.name));
     let of_group = of_group.as_ref();
     let policy = of_group.and_then(|(judged, name)| judged.borrow_dependent().policies.get(name));
@@ -126,7 +129,7 @@ pub(super) async fn reconcile(
         Some(accepted) => accepted.migration(&without_sidecar).await?,
         None => object.migration().cloned(),
     };
-    // Running pods join when they can get keys, and when their first step is stored.
+    // Let running pods join only after keys are available and the first migration step is stored.
     let has_step = migration.is_none() || object.migration().is_some();
     let is_served = accepted.is_some() && registered.is_some() && has_step;
     if is_on_node(&object) && is_served && admits_pods(&injection) {
@@ -180,7 +183,8 @@ pub(super) async fn reconcile(
     })))
 }
 
-/// Pods of the GroupMember's namespace: one with the labels that it asks for, whatever became of it, or else some others.
+/// Samples the namespace's pods to diagnose the GroupMember's selector. Returns one matching pod,
+/// even if terminated, or else up to `MAX_SAMPLED_PODS` other pods.
 fn neighbours(member: &GroupMember, there: &Pods, marked: &[Arc<Pod>]) -> Vec<ObjectMeta> {
     let Some(selector) = &member.spec.pod_selector else {
         return Vec::new();
@@ -194,7 +198,8 @@ fn neighbours(member: &GroupMember, there: &Pods, marked: &[Arc<Pod>]) -> Vec<Ob
     }
 }
 
-/// Whether pods of the GroupMember can get sidecars. `pods` are those that have one.
+/// Returns the condition that reports whether sidecars can be injected into the GroupMember's pods.
+/// `pods` are the pods that already have one.
 fn injection(
     context: &Context,
     members: &Selectors<'_>,

@@ -1,4 +1,5 @@
-//! The controllers of the three kinds: one runs for each kind and scope while this replica acts.
+//! Controllers for GetVpnGroup, SecurityAssociation and GroupMember. The leader runs one controller
+//! per kind and watch scope.
 
 mod association;
 mod group;
@@ -32,10 +33,11 @@ use crate::{ca_bundle, certificate_requests, node_agents};
 use queue::Queues;
 use worker::Worker;
 
-/// Bursts of events about one object, such as those of its pods, are worked on once.
+/// Window in which a burst of events for one object, such as pod updates, is merged into a single
+/// reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 
-/// What runs while this replica acts.
+/// The tasks that run while this replica is the leader.
 pub struct Acting {
     controllers: JoinSet<()>,
     triggers: JoinSet<()>,
@@ -47,8 +49,11 @@ impl Acting {
         self.triggers.spawn(task);
     }
 
-    /// Waits for the work under way, after the shutdown that was given to [`start`], and drops what does not end within
-    /// `patience`. Where the objects of a namespace may not be listed, the wait for them never ends.
+    /// Waits up to `grace_period` for running reconciles, then aborts all tasks. Call this after
+    /// triggering the shutdown that was passed to [`start`].
+    ///
+    /// The limit is needed because a controller waits forever for a namespace that the operator may
+    /// not list.
     pub async fn finish(mut self, patience: Duration) {
         let ended = async { while self.controllers.join_next().await.is_some() {} };
         if timeout(patience, ended).await.is_err() {
@@ -57,14 +62,14 @@ impl Acting {
         self.stop().await;
     }
 
-    /// Drops the work under way: another replica may act already.
+    /// Aborts all tasks immediately, because another replica may already be the leader.
     pub async fn stop(mut self) {
         self.controllers.shutdown().await;
         self.triggers.shutdown().await;
     }
 }
 
-/// Starts all controllers. They end with `shutdown`, after the work under way.
+/// Starts all controllers. On `shutdown`, they finish their running reconciles and exit.
 pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Acting {
     let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
     let queues = Arc::new(Queues::default());
@@ -139,7 +144,7 @@ pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Actin
     }
 }
 
-/// Works on the objects of one store as they are queued, until the shutdown.
+/// Reconciles the queued objects of one store until shutdown.
 async fn control<K: Kind, F>(
     kind: &'static str,
     store: Store<K>,
@@ -150,7 +155,8 @@ async fn control<K: Kind, F>(
 ) where
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
-    // Objects of other scopes are not in this store: they are another controller's.
+    // Skip objects that are not in this store. They belong to the controller of another watch
+    // scope.
     let known = store.clone();
     let queue = receive
         .take_until(async move { shutdown.wait().await })
@@ -164,7 +170,8 @@ async fn control<K: Kind, F>(
             let begun = runtime::clock::now();
             let meta = object.meta();
             let namespace = meta.namespace.clone().unwrap_or_default();
-            // What may not be listed must not count as gone. An object that goes may go all the same.
+            // If the namespace cannot be listed, its objects must not be mistaken for deleted, so
+            // skip the reconcile. An object that is being deleted is still finalized.
             let known = worker.context.stores.knows(&namespace);
             let result = if known || meta.deletion_timestamp.is_some() {
                 reconcile(object.clone(), worker.clone()).await
@@ -213,13 +220,14 @@ async fn control<K: Kind, F>(
         Action::requeue(pause)
     };
     applier(work, on_error, worker, store, queue, config)
-        // What went wrong was logged where it happened; an object that is gone needs nothing.
+        // Discard the results: `on_error` has already logged failures, and deleted objects need no
+        // action.
         .for_each(|_| async {})
         .await;
 }
 
-/// How long to wait after `error`, if failures alone ask for `back_off`. A group that waits for somebody's hand is looked
-/// at as often as others: its key servers and members go on.
+/// Returns the requeue delay after `error`. For a stalled group, `backoff` is capped at the normal
+/// polling interval, because its key servers and members keep running.
 fn pause(error: &Error, back_off: Duration) -> Duration {
     match error {
         Error::Stalled(_) => back_off.min(about(group::PERIOD)),
@@ -227,7 +235,7 @@ fn pause(error: &Error, back_off: Duration) -> Duration {
     }
 }
 
-/// Names an object among all kinds.
+/// Hashes an object's kind, namespace and name into its backoff key.
 fn key(kind: &str, object: &impl Kind) -> u64 {
     store::hash((kind, &object.meta().namespace, &object.meta().name))
 }

@@ -1,7 +1,8 @@
-//! Adds the namespaces with the label `getvpn.dev/injection=protect` to the default group, and lets encrypted packets pass the
-//! NetworkPolicies of protected namespaces.
+//! Adds the namespaces with the label `getvpn.dev/injection=protect` to the default group, and lets
+//! encrypted packets pass the NetworkPolicies of protected namespaces.
 //!
-//! Users may edit the group and the GroupMembers, so these are created once and not reconciled. Removing the label removes nothing.
+//! Users may edit the group and the GroupMembers, so these are created once and not reconciled.
+//! Removing the label removes nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +28,8 @@ use crate::messages::NOT_PROTECTED;
 use crate::store::{Touch, changed_in, news};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// No watch reports that a missing StorageClass has been added.
+/// Interval between periodic passes, needed because no watch event signals that a missing
+/// StorageClass was added.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Creates the resources for labelled namespaces, and removes deleted namespaces from the group.
@@ -69,7 +71,7 @@ pub(super) async fn protect_namespaces(context: Context) {
     }
 }
 
-/// Logs the errors of a pass, and returns the time until the next one.
+/// Logs the errors of a pass and returns the delay before the next pass.
 fn report(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
@@ -83,7 +85,8 @@ fn report(errors: &[Error]) -> Duration {
 
 async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) -> Result<(), Error> {
     let (own, name) = (&context.arguments.namespace, namespace.name_any());
-    // The watch may not show yet what was changed for the previous namespace.
+    // Read the group from the API server, because the cache may not show the update for the
+    // previous namespace yet.
     let named = ListParams::default().fields(&format!("metadata.name={GROUP}"));
     let listed = groups(context).list(&named).await;
     let plan = Plan {
@@ -108,7 +111,7 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
         ));
     }
     if !problems.is_empty() {
-        // The Event belongs into the namespace itself, where its users can read it.
+        // Publish the Event inside the namespace itself, where its users can read it.
         let mut subject = namespace.clone();
         subject.metadata.namespace = Some(name);
         context
@@ -130,7 +133,7 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
     }
     patch_group(context, plan.allow(&names)).await?;
     match create::<GroupMember>(context, plan.member(&name)).await {
-        // The previous pass has created it, and the watch does not show it yet.
+        // The previous pass created the GroupMember, and the cache does not have it yet.
         Err(Error::Kubernetes {
             source: kube::Error::Api(status),
             ..
@@ -139,7 +142,8 @@ async fn protect(context: &Context, namespace: &PartialObjectMeta<Namespace>) ->
     }
 }
 
-/// Keeps a later namespace of the same name from inheriting access to the group.
+/// Removes a deleted namespace from `allowedNamespaces`, so that a new namespace with the same name
+/// does not inherit access to the group.
 async fn disallow(context: &Context, namespace: &str) -> Result<(), Error> {
     let group = context
         .stores
@@ -176,10 +180,12 @@ async fn create<K: Namespaced + Serialize>(context: &Context, object: Value) -> 
     Ok(())
 }
 
-/// Keeps a `getvpn-` policy beside each NetworkPolicy of a protected namespace.
+/// Maintains a companion `getvpn-` policy, which admits encrypted traffic, for each NetworkPolicy
+/// in a protected namespace.
 pub(super) async fn keep_transport_policies(context: Context, applier: Applier) {
     let stores = &context.stores;
-    // Unless the members enforce the policies, the open port for ESP would admit everything.
+    // Open the ESP port only if members enforce the NetworkPolicies themselves. Otherwise any
+    // encrypted traffic would bypass the policies.
     let wants_policies = |member: &GroupMember| {
         protection::is_ours(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce
@@ -196,7 +202,7 @@ pub(super) async fn keep_transport_policies(context: Context, applier: Applier) 
                     .ensure(&wanted, present.as_ref().map(|it| &it.metadata))
                     .await
                 {
-                    // A policy of this name that the user has applied stays as it is.
+                    // Leave a user's NetworkPolicy with the same name untouched.
                     Ok(_) | Err(Error::Foreign(_)) => {}
                     Err(error) => errors.push(error),
                 }

@@ -1,4 +1,4 @@
-//! Objects that somebody should look at.
+//! Work queues of objects to reconcile.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -20,8 +20,10 @@ use crate::stores::Stores;
 /// The receiving end of a queue.
 pub(super) type Receive<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;
 
-/// References to objects of one kind. Every receiver gets every reference; repeats are joined by whoever works on them,
-/// so a queue grows no longer than the number of objects that are touched at once.
+/// A work queue of references to objects of one kind.
+///
+/// Every receiver gets every reference. The controller deduplicates them, so the backlog is bounded
+/// by the number of objects that change at the same time.
 pub(super) struct Queue<K: Kind> {
     senders: Mutex<Vec<UnboundedSender<ObjectRef<K>>>>,
 }
@@ -35,21 +37,21 @@ impl<K: Kind> Default for Queue<K> {
 }
 
 impl<K: Kind> Queue<K> {
-    /// Asks for work on an object.
+    /// Enqueues an object for reconciliation.
     pub(super) fn push(&self, namespace: &str, name: &str) {
         let reference = ObjectRef::new(name).within(namespace);
         let mut senders = lock(&self.senders);
         senders.retain(|sender| sender.send(reference.clone()).is_ok());
     }
 
-    /// Asks for work on these objects.
+    /// Enqueues all `objects` for reconciliation.
     pub(super) fn push_all(&self, objects: impl IntoIterator<Item = Arc<K>>) {
         for object in objects {
             self.push(&object.namespace().unwrap_or_default(), &object.name_any());
         }
     }
 
-    /// A new receiving end.
+    /// Returns a new receiver of all references pushed from now on.
     pub(super) fn receive(&self) -> Receive<K> {
         let (sender, receiver) = unbounded_channel();
         lock(&self.senders).push(sender);
@@ -60,10 +62,11 @@ impl<K: Kind> Queue<K> {
     }
 }
 
-/// How long the changes of a group's pods are gathered. Its members are counted again once, however many come and go.
+/// Minimum time for which pod changes are batched. A group's members are recounted once per batch.
 const GATHERED: Duration = Duration::from_millis(500);
 
-/// Counting visits every pod, so a large cluster gathers changes for longer: ten seconds with 5,000 pods.
+/// Batching time per watched pod. A recount visits every pod, so large clusters batch for longer:
+/// 20 seconds with 5,000 pods.
 const GATHERED_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.
@@ -77,7 +80,7 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// Asks for the pods of a GroupMember and of its group to be counted.
+    /// Schedules a recount of the pods of `member` and of its group.
     pub(super) fn call(&self, member: &GroupMember) {
         let (members, groups) = &mut *lock(&self.pending);
         let group = GroupKey::of_member(member);
@@ -87,7 +90,7 @@ impl Census {
     }
 }
 
-/// The queues of the three kinds.
+/// The work queues of the three controllers.
 #[derive(Default)]
 pub(super) struct Queues {
     pub(super) census: Census,
@@ -97,7 +100,8 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Queues the objects whose pods are to be counted, and never returns. `pods` returns the number of all pods.
+    /// Enqueues the pending recounts in batches. Never returns. `pod_count` returns the total
+    /// number of watched pods.
     pub(super) async fn count_members(&self, pods: impl Fn() -> usize) {
         loop {
             self.census.called.notified().await;
@@ -113,7 +117,7 @@ impl Queues {
         }
     }
 
-    /// Asks for work on every object.
+    /// Enqueues every GetVpnGroup, SecurityAssociation and GroupMember.
     pub(super) fn everything(&self, stores: &Stores) {
         self.groups.push_all(stores.groups.all());
         self.associations.push_all(stores.associations.all());

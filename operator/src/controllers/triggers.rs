@@ -1,4 +1,4 @@
-//! Which objects are looked at when something happens.
+//! Maps watch events to the objects that need to be reconciled.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::sharing;
 use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 
-/// Starts the listeners as `tasks`.
+/// Spawns the watch event listeners on `tasks`.
 pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet<()>) {
     let stores = &context.stores;
     let mut listeners = Listeners {
@@ -31,7 +31,8 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
     };
     listeners.users(&stores.groups, |queues, stores, group| {
         let namespace = group.namespace().unwrap_or_default();
-        // Groups share key servers, numbers and authorities.
+        // Enqueue all groups in the namespace, because they can share key servers and CAs, and
+        // their group IDs can conflict.
         queues.groups.push_all(stores.groups.within(&namespace));
         related(queues, stores, &namespace, |_| true);
     });
@@ -47,7 +48,7 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
         let group = GroupKey::of_member(member);
         queues.groups.push(group.namespace, group.name);
     });
-    // The condition `Migrated` of a group sums up those of its GroupMembers.
+    // A group's `Migrated` condition aggregates those of its GroupMembers.
     let mut changed = store::changed_in(|it: &GroupMember| it.migration().map(|it| it.from));
     listeners.listen(stores.members.touched(), move |queues, _, touch| {
         if changed(&touch) && touch.object().migration().is_some() {
@@ -59,7 +60,7 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
         pod(queues, stores, touch.object());
     });
     if let Some(namespaces) = &stores.namespaces {
-        // Its labels say whether its pods get sidecars, and which groups allow it.
+        // Namespace labels control sidecar injection and which groups allow the namespace.
         listeners.listen(namespaces.touched(), |queues, stores, touch| {
             let namespace = touch.object().name_any();
             queues.members.push_all(stores.members.within(&namespace));
@@ -86,7 +87,8 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
     tasks.spawn(async move { counting.count_members(|| pods.count()).await });
 }
 
-/// Everything that names such a group.
+/// Enqueues the SecurityAssociations and GroupMembers that reference a matching group in
+/// `namespace`.
 fn related(queues: &Queues, stores: &Stores, namespace: &str, group: impl Fn(&str) -> bool) {
     let mut associations = stores.associations.within(namespace);
     associations.retain(|association| group(&association.spec.group_ref.name));
@@ -103,12 +105,12 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
     {
         queues.groups.push(&namespace, group);
     }
-    // Pods of its node may have waited for it.
+    // Pods with `placement: Node` may have been waiting for this node agent.
     if is_agent(pod) {
         let all = stores.members.all().into_iter();
         queues.members.push_all(all.filter(|it| is_on_node(it)));
     }
-    // It has no labels of membership; whoever chooses it reports about it.
+    // An outsider pod has no membership labels, so enqueue every GroupMember that might select it.
     if role == Some(labels::OUTSIDER) {
         queues.members.push_all(stores.members.within(&namespace));
     }
@@ -121,7 +123,7 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
     }
 }
 
-/// What a user, or a finalizer, changes.
+/// Hashes the fields that users and finalizers change, ignoring the status.
 fn mark<K: Kind>(object: &K) -> u64 {
     let meta = object.meta();
     let written = (meta.generation, &meta.annotations, &meta.finalizers);
@@ -135,7 +137,8 @@ struct Listeners<'a> {
 }
 
 impl Listeners<'_> {
-    /// Listens to a kind that users write. Changes of status are the operator's own and touch nothing.
+    /// Calls `handler` when a user resource changes or is deleted. Status updates come from the
+    /// operator itself and are ignored.
     fn users<K: Kind>(&mut self, objects: &Objects<K>, act: fn(&Queues, &Stores, &K)) {
         let mut changed = store::changed_in(mark::<K>);
         self.listen(objects.touched(), move |queues, stores, touch| {
@@ -145,7 +148,7 @@ impl Listeners<'_> {
         });
     }
 
-    /// Listens to a kind that the operator owns.
+    /// Enqueues the owning group whenever one of the operator's own objects changes.
     fn owned<K: Kind>(&mut self, objects: &Objects<K>) {
         self.listen(objects.touched(), |queues, _, touch| {
             let meta = touch.object().meta();
@@ -156,7 +159,8 @@ impl Listeners<'_> {
         });
     }
 
-    /// A listener that falls behind has everything looked at.
+    /// Spawns a task that calls `handler` for each event. If the receiver lags, the task enqueues
+    /// all objects.
     fn listen<T: Clone + Send + 'static>(
         &mut self,
         receiver: Receiver<T>,

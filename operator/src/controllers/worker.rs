@@ -1,4 +1,4 @@
-//! What the controllers share, and what they remember of each group.
+//! State shared by the controllers, including per-group state kept between reconciles.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use crate::messages;
 use crate::observations::Observations;
 use crate::secrets::Secrets;
 
-/// What the controllers share.
+/// State shared by all controllers.
 pub(super) struct Worker {
     pub(super) context: Context,
     pub(super) queues: Arc<Queues>,
@@ -34,32 +34,35 @@ pub(super) struct Worker {
     memories: Mutex<HashMap<(String, String), Memory>>,
 }
 
-/// What is remembered of a group from one look to the next. It saves questions, and rekeys that were made already.
+/// In-memory state of a group, kept between reconciles to avoid redundant requests and duplicate
+/// rekeys.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory {
-    /// `metadata.uid` of the group this is about.
+    /// The `metadata.uid` of the group.
     pub(super) uid: String,
-    /// When its Secrets were last looked at.
+    /// Time when the group's Secrets were last reconciled.
     pub(super) secrets_checked: Option<Instant>,
-    /// Name of the inputs that this was for.
+    /// Fingerprint of the inputs from which the Secrets were last reconciled.
     pub(super) secrets_for: String,
-    /// The StatefulSet whose volume claims were seen to ask for all that is wanted: its `metadata.uid`, and the size.
+    /// The StatefulSet UID and storage size for which all PVCs were verified to request enough
+    /// capacity.
     pub(super) volumes_for: Option<(String, String)>,
-    /// Since when there has been no primary.
+    /// Time since which the key servers have had no primary.
     pub(super) leaderless_since: Option<Instant>,
-    /// The policy the key servers hold: its revision as they count, and its fingerprint.
+    /// The policy active on the key servers: their revision number and the policy's fingerprint.
     pub(super) in_force: Option<(u64, String)>,
-    /// When the members were last listed, and for how many of them at which generation.
+    /// Time, member count and key generation of the last member listing.
     pub(super) members_listed: Option<(Instant, u32, u64)>,
-    /// Who was evicted, as last listed.
+    /// The evicted members, as last listed by the key servers.
     pub(super) evicted: Option<EvictedStatus>,
-    /// Members by the key server they registered with, as last listed.
+    /// Number of members registered with each key server, as of the last listing.
     pub(super) by_key_server: BTreeMap<String, usize>,
-    /// Identities of the group's pods, and of earlier ones whose members are listed still.
+    /// Identities of the group's pods, including deleted pods that the key servers still list.
     pub(super) pods: BTreeSet<String>,
-    /// Version of the Secret whose signing key was last seen to be the group's, and the key's fingerprint.
+    /// Resource version of the signing key Secret that was last imported, and the fingerprint of
+    /// its key.
     pub(super) signing_key: Option<(Option<String>, Option<String>)>,
-    /// The request for a rekey that was acted on last, as the status tells it.
+    /// The last rekey request that was handled, in the form used in the status.
     pub(super) rekey_request: Option<String>,
 }
 
@@ -91,7 +94,7 @@ impl Worker {
         }
     }
 
-    /// Writes Events on `object`.
+    /// Publishes a Kubernetes Event on `object` for each notice.
     pub(super) async fn emit(&self, object: &impl Kind, notices: impl IntoIterator<Item = Notice>) {
         let events = &self.context.events;
         for notice in notices {
@@ -102,7 +105,8 @@ impl Worker {
         }
     }
 
-    /// What is remembered of a group; nothing of an earlier one of its name.
+    /// Returns the cached state of a group. Returns empty state if the group is new or was
+    /// recreated with another UID.
     pub(super) fn memory(&self, namespace: &str, group: &str, uid: &str) -> Memory {
         let memories = lock(&self.memories);
         let known = memories.get(&(namespace.to_owned(), group.to_owned()));

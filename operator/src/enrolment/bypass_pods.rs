@@ -1,6 +1,7 @@
-//! Pods that members talk to unencrypted, found by their labels and followed.
+//! Watches the pods selected by `bypassPods`, which members exchange plaintext traffic with.
 //!
-//! The other watches show only pods with a part in a group. Here each question that a GroupMember asks has a watch of its own.
+//! The main pod watch covers only pods that belong to a group, so each namespace and label selector
+//! used by a GroupMember gets its own watch.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -22,28 +23,29 @@ use crate::context::Context;
 use crate::sharing;
 use crate::store::{self, Objects};
 
-/// Everything that was found. Clones share it.
+/// The pod watches for all `bypassPods` selectors. Clones share the same watches.
 #[derive(Clone, Default)]
 pub struct BypassPods(Arc<Mutex<HashMap<Question, Watch>>>);
 
 struct Watch {
     pods: Objects<Pod>,
-    /// Namespaces whose members want to know.
+    /// Namespaces whose GroupMembers use this selector.
     askers: Arc<Mutex<BTreeSet<String>>>,
-    /// They end with this.
+    /// The watch tasks, which are aborted when this value is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl BypassPods {
-    /// Finds what the GroupMembers ask for and follows it, as one of `tasks`.
+    /// Spawns a task on `tasks` that maintains a watch for each `bypassPods` selector.
     pub fn follow(context: &Context, changes: &Changes, tasks: &mut JoinSet<()>) -> Self {
         let found = Self::default();
         tasks.spawn(keep(context.clone(), changes.clone(), found.clone()));
         found
     }
 
-    /// Addresses of the pods behind the flows of a GroupMember's `bypassPods`, for each flow in order; none when not all are known
-    /// yet. `of_node` returns the further addresses of a pod in its node's network.
+    /// Returns the pod addresses for each entry of a GroupMember's `bypassPods`, in order, or
+    /// `None` until all watches have synced. `node_addresses` returns the additional addresses of a
+    /// host-network pod's node.
     pub(super) fn ends(
         &self,
         context: &Context,
@@ -76,7 +78,7 @@ impl BypassPods {
         ends.collect()
     }
 
-    /// Has one watch for each question, and no others.
+    /// Starts and stops watches so that there is exactly one for each query in `desired`.
     fn ask(
         &self,
         wanted: BTreeMap<Question, BTreeSet<String>>,
@@ -118,7 +120,8 @@ impl Watch {
     }
 }
 
-/// Wakes the members of `askers` when the pods are known, and when they changed.
+/// Wakes the members in the `subscribers` namespaces after the initial pod list and after each
+/// relevant pod change.
 async fn tell(pods: Objects<Pod>, askers: Arc<Mutex<BTreeSet<String>>>, changes: Changes) {
     let (mut touched, mut changed) = (pods.touched(), pod_changes());
     pods.ready().await;
@@ -154,16 +157,16 @@ async fn keep(context: Context, changes: Changes, found: BypassPods) {
     }
 }
 
-/// Waits for news. Falling behind is a change like any other.
+/// Waits for the next event and drains any further events. A lagged receiver counts as an event.
 async fn next<T: Clone>(news: &mut Receiver<T>) {
     if matches!(news.recv().await, Err(RecvError::Closed)) {
-        // The process ends.
+        // The channel closes only when the process is shutting down.
         std::future::pending::<()>().await;
     }
     while news.try_recv().is_ok() {}
 }
 
-/// All questions, with the namespaces of the GroupMembers that ask them.
+/// Returns all pod queries, each with the namespaces of the GroupMembers that need it.
 fn wanted(context: &Context) -> BTreeMap<Question, BTreeSet<String>> {
     let mut wanted: BTreeMap<Question, BTreeSet<String>> = BTreeMap::new();
     let members = context.stores.members.all();
@@ -183,8 +186,8 @@ fn wanted(context: &Context) -> BTreeMap<Question, BTreeSet<String>> {
     wanted
 }
 
-/// The namespaces whose pods may be read, with their labels; none before they are listed. Where only some are looked after,
-/// nothing is known of them but their names.
+/// Returns the namespaces whose pods the operator may read, with their labels, or `None` before the
+/// initial list. If the operator is limited to specific namespaces, only their names are known.
 fn namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
     let Some(namespaces) = &context.stores.namespaces else {
         let names = context.arguments.watch_namespaces.iter();
@@ -222,7 +225,8 @@ mod tests {
         ]}
     }"#;
 
-    /// An API server with a GroupMember and the pod that it asks for, which is told when there is a place in `told`.
+    /// Simulates an API server with one GroupMember and the pod that it selects. The pod list
+    /// blocks until `list_gate` has a permit.
     async fn answer(uri: Uri, told: Arc<Semaphore>) -> Json<Value> {
         let query = uri.query().unwrap_or_default();
         if query.contains("watch=true") {

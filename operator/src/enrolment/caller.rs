@@ -1,4 +1,4 @@
-//! Who asks: the pod behind a projected service-account token.
+//! Authenticates enrolment requests by the caller's projected service account token.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,27 +18,27 @@ use super::tokens::{self, Judgements};
 use super::{Enrolment, Refused};
 use crate::context::Context;
 
-/// Claims of a bound token, as the API server tells them.
+/// Keys under which a TokenReview returns the claims of a bound token.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 
-/// A pod that proved itself.
+/// An authenticated pod.
 pub(super) struct Caller {
     pub(super) key: PodName,
-    /// As it is now.
+    /// The latest known Pod object.
     pub(super) pod: Arc<Pod>,
-    /// The routers beside it, as it says itself.
+    /// The next-hop routers that the pod reported.
     pub(super) next_hops: Vec<IpAddr>,
-    /// Whether its member knows what to do with NetworkPolicies.
+    /// Whether the pod's member can enforce NetworkPolicies.
     pub(super) enforces_network_policies: bool,
-    /// Whether its member gets Services from the feed.
+    /// Whether the pod's member receives Services from the feed.
     pub(super) follows_feed: bool,
 }
 
 impl Caller {
-    /// The pod whose token a request carries.
+    /// Authenticates the request's bearer token and returns the calling pod.
     pub(super) async fn of(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Self, Refused> {
         let user = user(enrolment, headers).await?;
         Self::of_user(&enrolment.context, user, headers).await
@@ -55,7 +55,8 @@ impl Caller {
                 let key =
                     bound_pod(&user).ok_or_else(|| rejected("the token is not bound to a pod"))?;
                 let pod = find(context, &key).await?;
-                // Any pod can request a token for this audience, and the response gives access to the group's keys.
+                // Any pod can request a token for this audience, and the response gives access to
+                // the group's keys.
                 if has_member_on_node(&pod) {
                     return Err(no_agent());
                 }
@@ -78,7 +79,8 @@ impl Caller {
         })
     }
 
-    /// Takes the pod as the watch shows it now: its own labels decide about its groups and NetworkPolicies.
+    /// Reloads the pod from the watch cache, because its labels determine its groups and
+    /// NetworkPolicies.
     pub(super) fn refresh(&mut self, context: &Context) {
         if let Some(pod) = watched(context, &self.key) {
             self.pod = pod;
@@ -86,7 +88,7 @@ impl Caller {
     }
 }
 
-/// Whose token a request carries.
+/// Verifies the request's bearer token and returns the user it belongs to.
 async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Refused> {
     let token = headers
         .get(header::AUTHORIZATION)
@@ -107,7 +109,7 @@ async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Re
     Ok(user)
 }
 
-/// A caller that may be a node agent asking for itself.
+/// An authenticated feed subscriber: a node agent or a sidecar.
 pub(super) enum Peer {
     /// The agent of the node with this name.
     Agent(String),
@@ -124,7 +126,7 @@ pub(super) async fn peer(enrolment: &Enrolment, headers: &HeaderMap) -> Result<P
     }
 }
 
-/// The node whose agent asks.
+/// Authenticates a node agent and returns the name of its node.
 pub(super) async fn agent(enrolment: &Enrolment, headers: &HeaderMap) -> Result<String, Refused> {
     let user = user(enrolment, headers).await?;
     node_of_agent(&user, &enrolment.context.arguments.namespace).ok_or_else(no_agent)
@@ -135,7 +137,8 @@ fn no_agent() -> Refused {
     Refused::forbidden("NotItsNode", message)
 }
 
-/// The pod for which the agent of its node asks.
+/// Returns the pod on whose behalf a node agent sends the request. Fails unless that agent runs the
+/// pod's member.
 async fn on_node(
     context: &Context,
     user: &UserInfo,
@@ -156,7 +159,7 @@ async fn on_node(
     Ok((key, with_addresses(pod, said.unwrap_or_default())))
 }
 
-/// The node of an agent, as the API server tells with its token; none for another user.
+/// Returns the node name from a node agent's token claims, or `None` if `user` is not a node agent.
 fn node_of_agent(user: &UserInfo, namespace: &str) -> Option<String> {
     let account = format!(
         "{SERVICE_ACCOUNT}{namespace}:{}",
@@ -166,8 +169,8 @@ fn node_of_agent(user: &UserInfo, namespace: &str) -> Option<String> {
     (user.username.as_ref() == Some(&account)).then(|| nodes.first().cloned())?
 }
 
-/// The pod with the addresses that its node gave it. The API server hears of them when its containers start, for which its
-/// member comes first.
+/// Fills in the pod IPs reported by the node agent if the Pod status has none. The API server
+/// learns them only when the containers start, and the member must enrol before that.
 fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     let status = pod.status.clone().unwrap_or_default();
     if status.pod_ip.is_some() {
@@ -189,7 +192,8 @@ fn rejected(message: impl Into<String>) -> Refused {
     Refused::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
 }
 
-/// Lets the API server judge the token, if it can be a pod's at all. It refuses tokens of pods that are gone.
+/// Verifies the token with a TokenReview, after a local plausibility check. The API server rejects
+/// tokens of deleted pods.
 async fn review(
     client: &Client,
     judgements: &Judgements,
@@ -236,14 +240,14 @@ fn is(pod: &Pod, key: &PodName) -> bool {
     pod.metadata.uid.as_ref() == Some(&key.uid)
 }
 
-/// The pod as the watch shows it, once it has an address there.
+/// Returns the pod from the watch cache, if its UID matches and it has an IP address.
 fn watched(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
     let pod = context.stores.pods.get(&key.namespace, &key.name)?;
     let has_address = pod.status.as_ref()?.pod_ip.is_some();
     (is(&pod, key) && has_address).then_some(pod)
 }
 
-/// The pod as the watch shows it, or as the API server does: it may be quicker than the watch.
+/// Returns the pod from the watch cache, falling back to the API server because the cache may lag.
 async fn find(context: &Context, key: &PodName) -> Result<Arc<Pod>, Refused> {
     if let Some(pod) = watched(context, key) {
         return Ok(pod);

@@ -1,4 +1,4 @@
-//! Wakes the requests that wait for a new configuration when something that they have read changes.
+//! Wakes long-poll requests when an object that their configuration depends on changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -24,12 +24,13 @@ use crate::sharing;
 use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 
-/// Many objects change together, such as the endpoints of a rollout.
+/// Delay that merges a burst of changes, such as endpoint updates during a rollout, into one
+/// wake-up.
 pub(super) const TOGETHER: Duration = Duration::from_millis(100);
-/// Where the Service of the API server is, and how it is called.
+/// Namespace and name of the API server's Service.
 pub(super) const API_SERVER: (&str, &str) = ("default", "kubernetes");
 
-/// Objects that a request can wait for.
+/// A set of objects whose changes a request can subscribe to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Scope {
     /// Everything in a namespace.
@@ -38,11 +39,11 @@ pub(super) enum Scope {
     Settings(String),
     /// One pod, by its UID.
     Pod(String),
-    /// The pod that has or gets an address.
+    /// Any pod that has or acquires this IP address.
     Address(IpAddr),
 }
 
-/// The scopes that requests wait for. Clones share them.
+/// Notifies waiting requests of changes in their scopes. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Changes {
     known: Arc<Mutex<Known>>,
@@ -50,17 +51,18 @@ pub struct Changes {
 
 #[derive(Default)]
 struct Known {
-    /// Changes until now, anywhere.
+    /// Total number of changes in all scopes, used as a sequence number.
     count: u64,
     scopes: HashMap<Scope, Watched>,
-    /// Passes every change on to the feed.
+    /// Channel that forwards every change to the feed.
     all: Option<broadcast::Sender<Option<String>>>,
 }
 
 struct Watched {
-    /// The change that was the last one here.
+    /// Sequence number of the last change in this scope.
     last: watch::Sender<u64>,
-    /// The Services that its members may have to translate, as they were after a change.
+    /// Cached Services that the scope's members may have to translate, with the sequence number at
+    /// which they were computed.
     services: Option<(u64, Arc<[Candidate]>)>,
 }
 
@@ -87,7 +89,8 @@ impl Drop for Listeners {
 }
 
 impl Listeners {
-    /// Listens to a scope from now on. Call it before reading the scope's objects, so that no change is missed.
+    /// Subscribes to a scope. Call this before reading the scope's objects, so that no change is
+    /// missed.
     pub(super) fn add(&mut self, scope: Scope) {
         self.receivers.entry(scope).or_insert_with_key(|scope| {
             let mut known = self.changes.known();
@@ -103,14 +106,15 @@ impl Listeners {
         });
     }
 
-    /// Waits for a change that was not seen, and then for those that belong to it.
+    /// Waits for a change in any subscribed scope, then waits `DEBOUNCE_INTERVAL` to absorb related
+    /// changes.
     pub(super) async fn next(&mut self) {
         let changes = self
             .receivers
             .values_mut()
             .map(|last| Box::pin(last.changed()));
         if select_all(changes).await.0.is_err() {
-            // The process ends.
+            // The sender is dropped only when the process is shutting down.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(TOGETHER).await;
@@ -125,7 +129,8 @@ impl Changes {
         lock(&self.known)
     }
 
-    /// Returns the namespace of every change from now on, or `None` for a change that concerns all.
+    /// Subscribes to all changes. Each item is the affected namespace, or `None` if all namespaces
+    /// are affected.
     pub(super) fn subscribe(&self) -> broadcast::Receiver<Option<String>> {
         let mut known = self.known();
         let all = known
@@ -141,8 +146,8 @@ impl Changes {
         }
     }
 
-    /// The Services that members of a namespace may have to translate. `find` looks once after each change, for all who
-    /// wait there.
+    /// Returns the Services that members in `namespace` may have to translate. While requests wait
+    /// on the namespace, the result of `find` is cached until the next change.
     pub(super) fn services(
         &self,
         namespace: &str,
@@ -169,7 +174,7 @@ impl Changes {
         found
     }
 
-    /// Reports a change of the settings of a namespace, or one that concerns all.
+    /// Signals a settings change in `namespace`, or in all namespaces if it is `None`.
     pub(super) fn touch(&self, namespace: Option<&str>) {
         self.notify(
             namespace,
@@ -177,11 +182,12 @@ impl Changes {
         );
     }
 
-    /// Wakes the requests that wait for the whole `namespace` or for one of `parts`. Without a namespace, it wakes all.
+    /// Wakes the requests subscribed to the whole `namespace` or to one of `parts`. Wakes all
+    /// requests if `namespace` is `None`.
     fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = Scope>) {
         let mut known = self.known();
         if let Some(all) = &known.all {
-            // Only the leader listens.
+            // Ignore send errors, because only the leader has a receiver.
             let _ = all.send(namespace.map(str::to_owned));
         }
         known.count = known.count.wrapping_add(1);
@@ -196,7 +202,8 @@ impl Changes {
     }
 }
 
-/// Listens to everything that configurations are made from, as `tasks`.
+/// Spawns a listener on `tasks` for each kind that member configurations depend on, and returns the
+/// notifier they signal.
 pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
     let changes = Changes::default();
     let formations_lost = |group: &GetVpnGroup| {
@@ -220,7 +227,7 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
         with_foreign,
     );
     let role = |member: &GroupMember| store::hash((spec(member), is_gateway(member)));
-    // All members of a group listen to its namespace.
+    // Also notify the group's namespace, because all members of the group subscribe to it.
     listen_in(
         &stores.members,
         stores,
@@ -275,7 +282,8 @@ fn settings<K: Kind>(object: &K) -> Vec<Scope> {
     Vec::from_iter(object.meta().namespace.clone().map(Scope::Settings))
 }
 
-/// The addresses of key servers are settings.
+/// Returns the scopes affected by a change to `pod`. Key server pods count as namespace settings,
+/// because member configurations contain their addresses.
 fn pod_scopes(pod: &Pod) -> Vec<Scope> {
     if labels::role(&pod.metadata) == Some(labels::KEY_SERVER) {
         return settings(pod);
@@ -286,14 +294,15 @@ fn pod_scopes(pod: &Pod) -> Vec<Scope> {
         .collect()
 }
 
-/// Tells whether configurations may differ because of a node. Every node reports again and again that it is there, and in a
-/// large cluster every member would be woken all the time.
+/// Returns a filter for Node events that can affect member configurations. It drops heartbeats,
+/// which would constantly wake every member in a large cluster.
 fn node_changes() -> impl FnMut(&Touch<Node>) -> bool + Send {
     store::changed_in(|node| (place(node), node_sources(node, &|_| false)))
 }
 
-/// The same for a pod. One that starts changes its status several times, and each time all members of the namespace would look
-/// at all its pods.
+/// Returns a filter for Pod events that can affect member configurations. A starting pod updates
+/// its status several times, and each update would otherwise make all members in the namespace
+/// rescan its pods.
 pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
     store::changed_in(|pod: &Pod| {
         let meta = &pod.metadata;
@@ -310,7 +319,7 @@ pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
     })
 }
 
-/// Passes on what is `news`.
+/// Spawns a task that notifies an object's `scopes` for each event that passes `is_relevant`.
 fn listen<K: Kind>(
     objects: &Objects<K>,
     changes: &Changes,
@@ -329,7 +338,8 @@ fn listen<K: Kind>(
     }));
 }
 
-/// Passes on each change of `mark` to the namespaces that `concerned` returns.
+/// Spawns a task that notifies the `affected_namespaces` of an object whenever its `fingerprint`
+/// changes.
 fn listen_in<K: Kind>(
     objects: &Objects<K>,
     stores: &Stores,
@@ -351,7 +361,8 @@ fn listen_in<K: Kind>(
     }));
 }
 
-/// Returns the namespace of an object, and the namespaces whose GroupMembers name a group in it.
+/// Returns the object's namespace and all namespaces whose GroupMembers reference a group in that
+/// namespace.
 fn with_foreign<K: Kind>(stores: &Stores, object: &K) -> BTreeSet<String> {
     let own = object.meta().namespace.clone().unwrap_or_default();
     let members = sharing::members_of(stores, |group| group.namespace == own).into_iter();
@@ -363,7 +374,8 @@ fn group_namespace(member: &GroupMember) -> String {
     GroupKey::of_member(member).namespace.to_owned()
 }
 
-/// The namespace whose members an object concerns; none when it concerns all, as nodes and the API server do.
+/// Returns the namespace whose members are affected by `object`. Returns `None` for Nodes and the
+/// API server's Service, which affect all namespaces.
 fn concerned(object: &ObjectMeta) -> Option<&str> {
     let (namespace, service) = API_SERVER;
     let own = object.namespace.as_deref()?;

@@ -26,13 +26,15 @@ use crate::context::Context;
 use crate::sharing;
 use namespaces::Reader;
 
-/// Changes are published at once after a pause, and otherwise at most this often.
+/// Minimum interval between feed updates. The first change after an idle period is published
+/// immediately.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The networks of cluster IPs rarely change, so they are listed rather than watched.
+/// Interval for listing ServiceCIDRs. They rarely change, so they are polled instead of watched.
 const NETWORKS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of messages from all subscribers that may wait. A stream whose message does not fit is closed.
+/// Capacity of the queue for messages from all subscribers. A stream is closed if the queue is full
+/// when it sends.
 const QUEUE_LENGTH: usize = 1 << 16;
 
 enum Event {
@@ -45,7 +47,8 @@ enum Event {
     Closed,
 }
 
-/// Connects the endpoint with the task that serves the feeds. Clones share it.
+/// Handle through which HTTP handlers reach the task that serves the feeds. Clones share the same
+/// state.
 #[derive(Clone, Default)]
 pub struct Feeds(Arc<Mutex<Shared>>);
 
@@ -80,7 +83,8 @@ impl Feeds {
             .is_some_and(|it| !it.is_closed())
     }
 
-    /// Returns the ID and the queue for a new stream, if this replica is the leader.
+    /// Returns the ID and the event queue for a new stream, or `None` if this replica is not the
+    /// leader.
     fn open(&self) -> Option<(u64, mpsc::Sender<(u64, Event)>)> {
         let mut shared = lock(&self.0);
         shared.last_id += 1;
@@ -96,7 +100,8 @@ pub(super) async fn subscribe(
     State(enrolment): State<Enrolment>,
     mut request: HttpRequest,
 ) -> Result<Response, Refused> {
-    // This comes first, so that the attempts to reach the leader cost no TokenReview.
+    // Check leadership before authenticating, so that requests that reach a follower cost no
+    // TokenReview.
     let (id, events) = enrolment.feeds.open().ok_or_else(|| {
         let message = "only the leader serves the feed; connect again";
         Refused::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
@@ -142,7 +147,8 @@ pub(super) async fn subscribe(
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-/// A sidecar may follow the groups of its configuration, and a node agent any group.
+/// Authorizes a subscription. A sidecar may subscribe to the groups in its configuration, and a
+/// node agent to any group.
 fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscriber, Refused> {
     let (is_allowed, subscriber) = match peer {
         Peer::Agent(node) => (
@@ -162,7 +168,7 @@ fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscribe
     is_allowed.then_some(subscriber).ok_or_else(refused)
 }
 
-/// Returns the namespaces that take part in a group, if it exists.
+/// Returns the namespaces that participate in a group, or `None` if the group does not exist.
 fn participants(context: &Context, group: &str) -> Option<BTreeSet<String>> {
     let (namespace, name) = group.split_once('/')?;
     let group = sharing::group(&context.stores, GroupKey { namespace, name })?;
@@ -175,7 +181,7 @@ struct Server {
     cluster: Cluster,
     reader: Reader,
     streams: BTreeMap<u64, (String, json_lines::Sender)>,
-    /// The namespaces that changed since they were read. `None` stands for everything.
+    /// The namespaces that changed since they were last read. `None` means that all must be reread.
     outdated: Option<BTreeSet<String>>,
     needs_publish: bool,
 }
@@ -286,7 +292,8 @@ impl Server {
             self.reader.update(&self.context, &mut self.cluster, name);
         }
         let mut topics = lock(&self.context.topics);
-        // The members of a deleted group keep what they have.
+        // Drop the topics of deleted groups without publishing, so that their members keep their
+        // last state.
         topics.retain(|group, topic| {
             let participants = participants(&self.context, group);
             participants
@@ -297,7 +304,8 @@ impl Server {
             .retain(|id, (group, _)| topics.get(group).is_some_and(|it| it.has_stream(*id)));
     }
 
-    /// Queues the messages of all topics. A subscriber that has fallen too far behind is closed, and later gets a snapshot.
+    /// Queues the pending messages of all topics. A subscriber that has fallen too far behind is
+    /// disconnected and gets a snapshot when it reconnects.
     fn flush(&mut self, now: Instant) {
         for topic in lock(&self.context.topics).values_mut() {
             for pod in topic.take_new_flows() {
@@ -317,7 +325,8 @@ impl Server {
     }
 
     async fn list_service_networks(&mut self) {
-        // With `watchNamespaces`, members do not learn of all Services, and so must not drop packets to unknown ones.
+        // With `watchNamespaces`, members see only some Services, so they must not drop packets to
+        // unknown cluster IPs.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }
@@ -331,7 +340,7 @@ impl Server {
                 self.cluster.service_networks = networks.filter_map(|it| it.parse().ok()).collect();
                 self.needs_publish = true;
             }
-            // Kubernetes has ServiceCIDRs since 1.33.
+            // The ServiceCIDR API is only available from Kubernetes 1.33.
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot list the ServiceCIDRs; retrying"),
             Err(_) => tracing::warn!("listing the ServiceCIDRs timed out; retrying"),

@@ -1,4 +1,4 @@
-//! The configuration of a pod's member, from everything that the watches show.
+//! Builds the configuration of a pod's member from the watch caches.
 
 use std::borrow::Cow;
 use std::cell::{LazyCell, RefCell};
@@ -38,17 +38,18 @@ use crate::judged::Judged;
 use crate::stores::Stores;
 use crate::{group_pods, sharing};
 
-/// What a pod gets.
+/// The member configuration and the groups of one pod.
 #[derive(Debug)]
 pub(super) struct PodMember {
     pub(super) configured: WatchAnswer,
-    /// Its groups that authenticate by certificate.
+    /// The pod's groups that use certificate authentication.
     pub(super) by_certificate: Vec<GetVpnGroup>,
-    /// All of its groups.
+    /// All groups that the pod belongs to.
     pub(super) groups: Vec<feed::Group>,
 }
 
-/// The member of the caller's pod, whose member has the groups `held`, by number.
+/// Builds the configuration for the calling pod. `current_group_ids` are the groups that its member
+/// is configured for now.
 pub(super) fn of(
     enrolment: &Enrolment,
     caller: &Caller,
@@ -57,7 +58,7 @@ pub(super) fn of(
     watch(enrolment, caller, held, &mut enrolment.changes.listeners())
 }
 
-/// Like [`of`], and adds what the result depends on to `listeners`.
+/// Like [`build_for_pod`], but also adds every scope that the result depends on to `subscription`.
 pub(super) fn watch(
     enrolment: &Enrolment,
     caller: &Caller,
@@ -106,7 +107,8 @@ pub(super) fn watch(
             listeners.add(Scope::Namespace(name.clone()));
         }
     }
-    // An exception for a node's address must end when a member gets that address.
+    // Subscribe to each address that is checked, because the plaintext exception for a node address
+    // must end if a member pod acquires that address.
     let shared = RefCell::new(&mut *listeners);
     let is_pod = |address| {
         shared.borrow_mut().add(Scope::Address(address));
@@ -185,7 +187,7 @@ pub(super) fn watch(
     })
 }
 
-/// The Services of the namespace that its members may have to translate.
+/// Returns the Services in `namespace` whose addresses members may have to translate.
 pub(super) fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
     let stores = &context.stores;
     let judged = context.judgements.within(stores, namespace);
@@ -212,14 +214,15 @@ fn networks(judged: &Judged) -> Vec<IpNet> {
     let mut networks = ruled_networks(judged.borrow_dependent().catalog.associations());
     let mut groups = judged.borrow_owner().groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
-        // Their rules may name any.
+        // The policy of external key servers is unknown and may cover any network.
         networks.extend(ALL_NETWORKS);
     }
     networks
 }
 
-/// Whether one of the groups `held` is none of those that the pod has `joined`. Somebody deleted or changed it: without its
-/// configuration the pod would send unencrypted what that group protected.
+/// Returns whether the member is configured for a group that is missing from `joined`, because the
+/// group was deleted or changed. A configuration without that group would make the pod send its
+/// traffic unencrypted.
 fn holds_another(held: &[u32], joined: &Joined<'_>, catalog: &Catalog<'_>) -> bool {
     let known = |number: u32| {
         let mut groups = joined.members.iter().filter_map(|it| catalog.group_of(it));
@@ -228,7 +231,8 @@ fn holds_another(held: &[u32], joined: &Joined<'_>, catalog: &Catalog<'_>) -> bo
     held.iter().any(|number| !known(*number))
 }
 
-/// The GroupMembers that choose the pod now. That it was given a sidecar once is not enough.
+/// Returns the GroupMembers that currently select the pod. Fails if there are none, even if the pod
+/// has a sidecar.
 fn memberships<'a>(catalog: &Catalog<'a>, pod: &Pod) -> Result<Vec<&'a GroupMember>, Refused> {
     let message = match catalog.members.of_pod(PodLabels::of(&pod.metadata)) {
         Ok(members) if !members.is_empty() => return Ok(members),
@@ -238,7 +242,7 @@ fn memberships<'a>(catalog: &Catalog<'a>, pod: &Pod) -> Result<Vec<&'a GroupMemb
     Err(Refused::forbidden("NotSelected", message))
 }
 
-/// Returns the group of `member`, and the group whose key servers serve it.
+/// Returns the group of `member` and the group that hosts its key servers.
 fn group_and_host<'a>(
     stores: &Stores,
     catalog: &Catalog<'a>,
@@ -290,7 +294,8 @@ fn membership<'a>(
         .services
         .get(namespace, &names::register_service(&host_name))
         .filter(|service| {
-            // Members ask nobody else for their keys.
+            // Ignore a third-party Service with the same name, so that members register only with
+            // the group's key servers.
             let uid = host.uid().unwrap_or_default();
             ownership::is_ours(&build::of_group(&host_name, &uid), &service.metadata)
         })
@@ -317,8 +322,8 @@ fn copies_multicast(group: &GetVpnGroup) -> bool {
     group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication
 }
 
-/// The GroupMember with the addresses of the pods that it talks to unencrypted. Those that take part in its group are left
-/// out: they encrypt.
+/// Returns the GroupMember with its `bypassPods` resolved to addresses. Pods in the same group are
+/// excluded, because traffic to them is encrypted.
 fn with_bypass_pods<'a>(
     enrolment: &Enrolment,
     member: &'a GroupMember,
@@ -342,7 +347,7 @@ fn with_bypass_pods<'a>(
     Ok(Cow::Owned(written_out(member, &ends)))
 }
 
-/// Addresses of the pods that are members of a group and have not ended.
+/// Returns the addresses of the group's member pods that have not terminated.
 fn taking_part(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
     let pods = group_pods::all(context, group).into_iter();
     let running = pods.filter(|pod| MemberState::new(pod).is_some());

@@ -1,6 +1,8 @@
-//! The enrolment endpoint: pods prove which pod they are and receive certificates and their configuration.
+//! The enrolment endpoint, where pods authenticate and receive their certificates and
+//! configuration.
 //!
-//! Every replica answers, and the leader also serves the feed. A member that cannot reach any goes on with what it has.
+//! Every replica serves the endpoint, and the leader also serves the feed. A member that cannot
+//! reach any replica keeps its current certificates and configuration.
 
 mod bypass_pods;
 mod caller;
@@ -51,33 +53,35 @@ pub use pod_events::PodEvents;
 pub use tokens::{Judgements, ReviewCache};
 
 const LARGEST_REQUEST: usize = 64 << 10;
-/// How soon a member with pre-shared keys alone enrols again.
+/// Re-enrolment interval for a member that uses only pre-shared keys.
 const RENEWAL: Duration = Duration::from_secs(24 * 3600);
-/// Longest time in seconds that a member without keys waits for a change. Its reports say why its pod does not start. Each
-/// goes to any replica, and only one of them acts, so they must not be rare.
+/// Maximum long-poll duration, in seconds, for a member without keys.
+///
+/// Each poll carries a report that explains why the pod is not starting. Polls go to any replica
+/// but only the leader acts on reports, so they must be frequent.
 const MOST_WAIT_WITHOUT_KEYS: u32 = 10;
 
-/// What the routes share.
+/// State shared by the enrolment request handlers.
 #[derive(Clone)]
 pub struct Enrolment {
     pub context: Context,
-    /// How members know this endpoint.
+    /// The TLS identity that members use to verify this endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Tells that configurations may have changed.
+    /// Notifies waiting requests that their configuration may have changed.
     pub changes: Changes,
     pub feeds: Feeds,
-    /// Pods that members talk to unencrypted.
+    /// Watches of the pods that members exchange plaintext traffic with.
     pub bypass_pods: BypassPods,
-    /// What was said of pods that wait.
+    /// Publishes and deduplicates Events for pods that are waiting for keys.
     pub pod_events: PodEvents,
-    /// Where tokens wait for the API server.
+    /// Limits the number of concurrent TokenReviews.
     pub judgements: Judgements,
     pub agent_reviews: ReviewCache,
-    /// Lines in the log about requests that no pod stands behind.
+    /// Rate limiter for logging unauthenticated requests.
     pub refusals: Arc<Seldom>,
 }
 
-/// Why a request is not answered as asked.
+/// An error response of the enrolment endpoint.
 #[derive(Debug)]
 struct Refused {
     status: StatusCode,
@@ -98,7 +102,7 @@ impl Refused {
         Self::new(StatusCode::FORBIDDEN, reason, message)
     }
 
-    /// Not now: the member tries again.
+    /// Creates a 503 error, which makes the member retry later.
     fn not_ready(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "NotReady", message)
     }
@@ -195,7 +199,8 @@ async fn issue(
     })
 }
 
-/// Whether a pod may have certificates of its own name: it has not ended and does not end, and no gateway goes by the name.
+/// Checks that a pod may receive certificates for its own name. The pod must not be terminated or
+/// terminating, and no gateway may use the same name.
 fn may_have_certificates(
     pod: &Pod,
     member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
@@ -242,7 +247,8 @@ async fn watch(
                 return Ok(Json(pod_member.configured).into_response());
             }
             Ok(_) => {}
-            // A pod that is not ready for a configuration keeps the one it has.
+            // If no configuration can be built yet, keep waiting. The pod continues with its
+            // current configuration.
             Err(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(refused) => {
                 log(&enrolment, "watch", Some(&caller), Some(&refused));
@@ -255,13 +261,15 @@ async fn watch(
     }
 }
 
-/// The leader writes reports into the status, so other replicas let a member ask again after this time.
+/// Maximum long-poll duration on a follower. Only the leader writes reports to the status, so
+/// members must poll again to reach it.
 const FOLLOWER_WAIT: Duration = Duration::from_secs(60);
 
-/// How long a member waits for a change of its configuration before it reports again.
+/// Returns how long a member's long poll may wait for a configuration change before the member
+/// reports again.
 fn longest_wait(request: &WatchRequest) -> Duration {
     let groups = &request.report.groups;
-    // One that has just started does not know its groups yet.
+    // A member that has just started reports no groups yet.
     let has_keys = !groups.is_empty() && groups.iter().all(|group| group.registered);
     let most = if has_keys {
         MOST_WAIT_SECONDS
@@ -296,7 +304,7 @@ fn log(
             );
         }
         Some(refused) => {
-            // Anybody can send requests that no pod stands behind: one a second is told.
+            // Any client can send unauthenticated requests, so log at most one per second.
             let left_out = match caller {
                 Some(_) => Some(0),
                 None => enrolment.refusals.admit(runtime::clock::now()),

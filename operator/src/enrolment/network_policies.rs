@@ -15,8 +15,11 @@ use super::changes::{Listeners, Scope};
 use crate::sharing::namespace_labels;
 use crate::stores::Stores;
 
-/// What the policies of the caller's namespace allow its pod; none when its GroupMembers do not ask for it, or its member is of an
-/// earlier release. `namespaces` take part in its groups, and include its own.
+/// Computes the traffic that NetworkPolicies allow for the calling pod.
+///
+/// Returns `None` if none of its GroupMembers enables enforcement, or if its member is too old to
+/// support it. `namespaces` returns all namespaces that participate in the pod's groups, including
+/// its own.
 pub(super) fn of<'a>(
     stores: &Stores,
     caller: &Caller,

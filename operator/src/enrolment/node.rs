@@ -1,4 +1,4 @@
-//! Tells the agent of a node which of its running pods join and leave.
+//! Long-poll endpoint that reports to a node agent which running pods must join or leave a group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::{Enrolment, Refused, caller, log};
 use crate::context::Context;
 use crate::store::{Key, news};
 
-/// Room for 500 pods with the longest names.
+/// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const LARGEST_REQUEST: usize = 256 << 10;
 
 pub(super) async fn changes(
@@ -47,7 +47,8 @@ pub(super) async fn changes(
     }
 }
 
-/// Pods that no longer exist are removed from `running`, so that each is looked up only once.
+/// Computes which pods on `node` must join or leave. Deleted pods are removed from `running`, so
+/// that each is looked up only once.
 async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
     let all = context
         .stores
@@ -70,7 +71,8 @@ async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> C
     };
     let mut deleted = Vec::new();
     for pod in unknown {
-        // The watch may be behind. Only the API server's word ends the encryption.
+        // Confirm with the API server before ending a pod's encryption, because the watch cache may
+        // be stale.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
         match pods.get_opt(&pod.name).await {
             Ok(Some(now)) if has_left(&now, pod, node) => changes.leave.push(pod.clone()),
@@ -98,12 +100,14 @@ fn is_member_on(pod: &Pod, node: &str) -> bool {
     is_on(pod, node) && has_member_on_node(pod)
 }
 
-/// Whether `now` is the pod that the agent of `node` has a member for, and is to have none.
+/// Returns whether `current` is the same pod as `pod`, still runs on `node`, and should no longer
+/// have a member.
 fn has_left(now: &Pod, pod: &PodName, node: &str) -> bool {
     name(now) == *pod && is_on(now, node) && !is_member_on(now, node)
 }
 
-/// Nothing for a pod without a network of its own, or that is about to lose it.
+/// Builds the join instruction for a pod. Returns `None` if the pod uses the host network, has no
+/// address, or is terminating.
 fn joining(pod: &Pod) -> Option<Joining> {
     let addresses = addresses(pod);
     if is_going(pod) || addresses.is_empty() || pod.spec.as_ref()?.host_network == Some(true) {

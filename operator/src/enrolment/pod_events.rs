@@ -1,4 +1,4 @@
-//! Tells users, by Events on pods, why a pod waits for its keys.
+//! Publishes Events on pods that explain why they are still waiting for keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,39 +15,41 @@ use super::caller::Caller;
 use crate::events::Events;
 use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
 
-/// How long a pod is refused or waits before that is news: the first moments of a pod are no trouble.
+/// Time for which a problem must persist before it is reported. Brief failures at pod startup are
+/// normal.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// How long the same thing is not said again of a pod; it tries again every few seconds.
+/// Minimum interval between identical Events for one pod, which retries every few seconds.
 const QUIET: Duration = Duration::from_secs(60);
-/// What a member reports while it registers for the first time.
+/// The reason that a member reports during its first registration attempt.
 const UNDER_WAY: &str = "Registering";
-/// Pods remembered; beyond that the ones that were told longest ago are forgotten and may be told again early.
+/// Maximum number of tracked pods. Beyond this limit the oldest entry is evicted, so its Event may
+/// be repeated early.
 const MOST: usize = 4096;
 
-/// What was said of which pod. Clones share it.
+/// Rate-limited publisher of Events on pods. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct PodEvents {
     last: Arc<Mutex<BTreeMap<PodName, Said>>>,
 }
 
-/// What is the matter with a pod.
+/// The current enrolment or registration problem of a pod.
 struct Said {
     note: String,
     since: Instant,
-    /// When it was said.
+    /// Time when an Event was last published for this problem.
     at: Option<Instant>,
 }
 
 impl PodEvents {
-    /// Says that a pod gets no certificates and no configuration, and why.
+    /// Publishes an Event with the reason why the pod's enrolment was rejected.
     pub(super) fn refused(&self, events: &Events, caller: &Caller, refused: &Refused) {
         let note = format!("{}: {}", refused.reason, refused.message);
         self.emit(events, caller, &NOT_ENROLLED, note);
     }
 
-    /// Says that a pod's member holds no keys of a group, and why.
+    /// Publishes an Event if the member's report shows that it has no keys for a group.
     pub(super) fn report(&self, events: &Events, caller: &Caller, report: &MemberReport) {
-        // A first attempt that is under way is no news.
+        // Do not report a first registration attempt that is still in progress.
         let waiting = |group: &&GroupReport| {
             !group.registered && !["", UNDER_WAY].contains(&group.reason.as_str())
         };
@@ -65,7 +67,8 @@ impl PodEvents {
         tokio::spawn(async move { events.emit(&*pod, message, "Enrol", &note).await });
     }
 
-    /// Whether this has been so for a while and was not said a moment ago; remembers that it is said now.
+    /// Returns whether the problem has lasted for the grace period and was not reported recently.
+    /// If so, marks it as reported at `now`.
     fn is_news(&self, pod: &PodName, note: &str, now: Instant) -> bool {
         let mut last = lock(&self.last);
         if last.len() >= MOST && !last.contains_key(pod) {
@@ -94,7 +97,7 @@ impl PodEvents {
     }
 }
 
-/// What is said of a member without keys of `group`.
+/// Formats the Event note for a member that has no keys for `group`.
 fn without_keys(group: &GroupReport) -> String {
     let meanwhile = if group.exposed {
         "goes unencrypted"

@@ -1,4 +1,4 @@
-//! Finds the node, the name servers and the API servers of a pod.
+//! Looks up the addresses of a pod's node, DNS servers and API servers.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::store::Key;
 use crate::stores::Stores;
 
-/// Returns whether a watched pod with a network of its own has this address.
+/// Returns whether `address` belongs to a watched pod that does not use the host network.
 pub(super) fn is_pod(stores: &Stores, address: IpAddr) -> bool {
     let pods = stores.pods.find(&Key::Address(address));
     pods.iter()
@@ -66,7 +66,7 @@ pub(super) fn around(
         probe_ports: probe_ports(pod),
         dns_servers: name_servers(pod, &context.cluster.name_servers),
         api_servers: distinct(api_servers),
-        // Nobody registers through a pod.
+        // Unlike a gateway, a pod never forwards other members' registrations to the key servers.
         key_servers: Vec::new(),
         node_port_flows: Vec::new(),
         network_policies: None,
@@ -74,7 +74,8 @@ pub(super) fn around(
     (surroundings, place)
 }
 
-/// Returns the addresses from which the node `name` sends to a pod at `place` with these `next_hops`.
+/// Returns the source addresses that the node `name` uses for traffic to a pod with the given
+/// `location` and `next_hops`.
 pub(super) fn sources_of_node(
     stores: &Stores,
     place: &Place,
@@ -89,7 +90,8 @@ pub(super) fn sources_of_node(
         return Vec::new();
     };
     let mut sources = node_sources(&node, is_pod);
-    // The pod's own node shows whether the network plugin gives the first addresses to nodes.
+    // Infer from the pod's own node whether the CNI plugin assigns the first addresses of each pod
+    // CIDR to the node.
     if !first_addresses(&own).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_addresses(&node).all(|first| first != *it));
     }

@@ -1,4 +1,5 @@
-//! Who gets a member's certificate: the table of the threat model, tried row by row at the endpoint.
+//! Tests the enrolment endpoint against each row of the threat model's table of callers that may
+//! obtain a member certificate.
 
 use axum::http::Request;
 use clap::Parser as _;
@@ -21,7 +22,7 @@ const SECTION: &str = "## Who gets a member's certificate from the operator";
 const NAMESPACE: &str = "/api/v1/namespaces/wan";
 const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
 
-/// A token that can be one of the pod `name`.
+/// Builds an unsigned service account token for the pod `name`.
 fn token(name: &str, audience: &str) -> String {
     let claims = json!({ "aud": [audience], "exp": 9_999_999_999_u64, "sub": name });
     let claims = json!(ByteString(claims.to_string().into_bytes()));
@@ -30,8 +31,8 @@ fn token(name: &str, audience: &str) -> String {
     format!("e30.{claims}.AAAA")
 }
 
-/// What there is: the group `news` with a key server, its GroupMembers, pods, and what the API server knows of their tokens. With it
-/// the name of a pod whose member runs on its node.
+/// Sets up an API server with the group `news`, a key server, GroupMembers, pods and their
+/// TokenReview responses. Also returns the name of a pod whose member runs in the node agent.
 fn cluster() -> (ApiServer, String) {
     let server = ApiServer::default();
     let put = |path: String, object: Value| drop(server.put(&path, object));
@@ -108,7 +109,7 @@ fn cluster() -> (ApiServer, String) {
             "annotations": { ANNOTATION: "{}" },
         },
         "spec": { "nodeName": "node-1", "containers": [] },
-        // Its containers start after its member: nobody knows its address but the node.
+        // The member starts before the pod's containers, so only the node knows the pod's address.
         "status": { "phase": "Pending" },
     });
     let placed = server.put(&format!("{NAMESPACE}/pods/placed"), placed);
@@ -130,7 +131,8 @@ fn cluster() -> (ApiServer, String) {
     (server, format!("wan/placed/{uid}"))
 }
 
-/// The token somebody shows, and the pod for whose name he asks.
+/// Maps a caller in the threat model to the token it presents and the pod name it requests a
+/// certificate for.
 fn asks(who: &str) -> (Option<String>, &'static str) {
     let own = |name: &'static str| (Some(token(name, pod::TOKEN_AUDIENCE)), name);
     match who {
@@ -220,7 +222,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         let asked = asked.body(Body::from(body)).expect("a request");
         let answer = client.send(asked).await.expect("an answer");
         let status = answer.status();
-        // Not one that says "not now": that would be no answer to the question.
+        // Require a definite rejection. A 503 would not show whether the caller is authorized.
         let refusals = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
         let body = answer.into_body().collect_bytes().await.expect("a body");
         let words = String::from_utf8_lossy(&body);

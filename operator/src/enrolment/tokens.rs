@@ -1,7 +1,7 @@
-//! What is done with a token before the API server has judged it.
+//! Pre-checks, concurrency limit and cache for TokenReviews.
 //!
-//! Anybody can send one, and each judgement costs the API server work. So what cannot be a pod's token is refused here, and
-//! few tokens are judged at a time.
+//! Any client can send a token, and each review puts load on the API server. Tokens that cannot
+//! belong to a pod are therefore rejected locally, and only a few reviews run at a time.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -17,17 +17,18 @@ use tokio::sync::Semaphore;
 
 use super::Refused;
 
-/// Tokens that the API server judges for this replica at a time.
+/// Maximum number of concurrent TokenReviews per replica.
 const AT_ONCE: usize = 16;
-/// How long a token may wait for its judgement: less than a member waits for an answer.
+/// Timeout of a TokenReview, including queueing. It is shorter than the member's request timeout.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How far our clock may be ahead of the API server's, by which tokens end.
+/// Tolerance in the token expiry check, in case the operator's clock is ahead of the API server's.
 const LEEWAY: Duration = Duration::from_secs(600);
 
-/// The review of a node agent's token is reused for this long. An agent sends the same token for all pods of its node.
+/// Time for which the TokenReview result of a node agent is cached. An agent sends the same token
+/// for all pods on its node.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// The users of recently reviewed tokens, by the token's SHA-256 hash. Clones share them.
+/// Cache of TokenReview results, keyed by the token's SHA-256 hash. Clones share the cache.
 #[derive(Clone, Default)]
 pub struct ReviewCache(Arc<Mutex<HashMap<String, (UserInfo, Instant)>>>);
 
@@ -45,7 +46,7 @@ impl ReviewCache {
     }
 }
 
-/// Lets few tokens be judged at a time. Clones share the places.
+/// Limits the number of concurrent TokenReviews. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct Judgements(Arc<Semaphore>);
 
@@ -56,8 +57,8 @@ impl Default for Judgements {
 }
 
 impl Judgements {
-    /// Has `judgement` made when there is a place for it.
-    /// Fails when that takes too long: the member tries again.
+    /// Runs `review` once a permit is available. Fails with a retryable error after
+    /// `REVIEW_TIMEOUT`.
     pub(super) async fn in_turn<T>(
         &self,
         judgement: impl Future<Output = T>,
@@ -74,8 +75,9 @@ impl Judgements {
     }
 }
 
-/// Refuses what cannot be a pod's token for us: what is no JSON Web Token (RFC 7519), is for others, or has expired at
-/// `now`, the time since 1970. Nothing in it is believed: the API server judges what passes.
+/// Rejects a token that is not a JWT (RFC 7519), has the wrong audience, or has expired at `now`
+/// (time since the Unix epoch). The claims are not verified, so a token that passes still needs a
+/// TokenReview.
 pub(super) fn check(token: &str, now: Duration) -> Result<(), String> {
     let claims = claims(token).ok_or("the token is not one of a service account")?;
     let audience = &claims["aud"];
@@ -92,14 +94,14 @@ pub(super) fn check(token: &str, now: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// The middle one of a token's three parts.
+/// Decodes the payload of a JWT without verifying its signature.
 fn claims(token: &str) -> Option<Value> {
     let mut parts = token.split('.');
     let (_header, claims, _signature) = (parts.next()?, parts.next()?, parts.next()?);
     if parts.next().is_some() {
         return None;
     }
-    // Kubernetes types are read in the other alphabet of RFC 4648, and with padding.
+    // Convert base64url to padded standard base64 (RFC 4648), which `ByteString` expects.
     let standard = claims.replace('-', "+").replace('_', "/");
     let width = standard.len().next_multiple_of(4);
     let padded = Value::String(format!("{standard:=<width$}"));
@@ -116,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// A token with these claims that nobody signed.
+    /// Builds an unsigned JWT with the given claims.
     fn token(claims: &Value) -> String {
         let text = json!(ByteString(claims.to_string().into_bytes()));
         let standard = text.as_str().expect("text").trim_end_matches('=');
@@ -128,7 +130,8 @@ mod tests {
     fn only_what_can_be_a_token_for_us_is_shown_to_the_api_server() {
         let hour = Duration::from_secs(3600);
         let judge = |claims: Value| check(&token(&claims), hour).err().unwrap_or_default();
-        // Its text has the two digits in which the alphabets differ.
+        // This payload encodes to `-` and `_`, the two characters in which base64url differs from
+        // base64.
         let ours = json!({ "aud": [TOKEN_AUDIENCE], "exp": 3600, "sub": "???>>>" });
         assert!(token(&ours).contains('-') && token(&ours).contains('_'));
         assert_eq!(judge(ours), "");

@@ -1,4 +1,5 @@
-//! Takes pods out of their Services while the agent of their node does not run.
+//! A readiness gate that removes pods from Service endpoints while their node's agent is not
+//! running.
 
 use crds::node_member::READINESS_GATE;
 use k8s_openapi::api::core::v1::Pod;
@@ -13,7 +14,7 @@ use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::status::now;
 
-/// Returns the node of a pod that has the gate, is scheduled and is not ending.
+/// Returns the node of a pod that has the readiness gate, is scheduled, and is not terminating.
 fn gated_node(pod: &Pod) -> Option<&String> {
     let spec = pod.spec.as_ref().filter(|_| !is_going(pod))?;
     let mut gates = spec.readiness_gates.iter().flatten();
@@ -28,7 +29,7 @@ fn condition(pod: &Pod) -> Option<bool> {
     found.map(|it| it.status == "True")
 }
 
-/// Sets the condition of a pod that has none yet.
+/// Sets the readiness gate condition of a pod that does not have it yet.
 pub(super) async fn initialize(context: &Context, pod: &Pod) -> Result<(), Error> {
     match gated_node(pod).filter(|_| condition(pod).is_none()) {
         Some(node) => set(context, pod, running_nodes(context).contains(node)).await,
@@ -41,7 +42,8 @@ pub(super) fn is_closed(pod: &Pod) -> bool {
     gated_node(pod).is_some() && condition(pod) != Some(true)
 }
 
-/// Sets the condition of every pod with the gate. A pod that leaves its groups no longer depends on an agent.
+/// Updates the condition of every pod with the readiness gate. A pod that is leaving its groups no
+/// longer depends on an agent.
 pub(super) async fn update(context: &Context) -> Result<(), Error> {
     let running = running_nodes(context);
     let mut outcome = Ok(());
@@ -62,7 +64,7 @@ async fn set(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
         "reason": (!open).then_some(NODE_AGENT_UNAVAILABLE),
         "lastTransitionTime": now(),
     });
-    // A strategic merge leaves the kubelet's conditions as they are.
+    // A strategic merge patch preserves the kubelet's conditions.
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &namespace);
     match pods

@@ -1,4 +1,5 @@
-//! Lets running pods join and leave, by labels and annotations as the webhook gives them to new ones. Their agents do the rest.
+//! Adds running pods to groups and removes them, by patching the labels and annotations that the
+//! webhook sets on new pods. The node agents then start or stop the members.
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use futures::StreamExt;
@@ -17,7 +18,8 @@ use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
 
-/// Makes members of those of the pods `names` of a namespace that can have one on their node now; says which are left.
+/// Adds the named pods to their groups if their node's agent can run a member for them now. Returns
+/// the names of the pods that could not join.
 pub(crate) async fn join(
     context: &Context,
     catalog: &Catalog<'_>,
@@ -27,7 +29,8 @@ pub(crate) async fn join(
     if names.is_empty() {
         return Ok(names);
     }
-    // Such members know the operator by the files of their agent.
+    // The operator identity can stay empty, because these members get it from the node agent's
+    // files.
     let template = crate::webhook::template(&context.arguments, OperatorIdentity::default());
     let nodes = ready_nodes(context);
     let mut left = Vec::new();
@@ -50,7 +53,8 @@ pub(crate) async fn join(
 pub(super) async fn release(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.stores.pods.all() {
-        // The operator no longer sees a pod that has left, so its gate must be open first.
+        // Wait until the readiness gate is open, because the operator stops watching a pod once it
+        // has left.
         if let Some(patch) = injection::leaving(&pod).filter(|_| !readiness_gate::is_closed(&pod)) {
             outcome = outcome.and(change(context, &pod, patch, "leaves").await);
         }
@@ -72,8 +76,10 @@ pub(crate) fn is_on_node(member: &GroupMember) -> bool {
     member.spec.placement == MemberPlacement::Node
 }
 
-/// Tells `look` of each GroupMember with `placement: Node`, by namespace and name, when it chooses a pod that has no part yet. For
-/// ever. Nothing of these pods is kept: a cluster may have many.
+/// Watches pods that are not members yet, and calls `enqueue` with the namespace and name of each
+/// GroupMember with `placement: Node` that selects such a pod.
+///
+/// Never returns. The pods are not cached, because a cluster may have many.
 pub(crate) async fn notice(context: Context, look: impl Fn(&str, &str)) {
     let pods: Api<PartialObjectMeta<Pod>> = Api::all(context.client.clone());
     let unmarked = watcher::Config::default().labels(&format!("!{}", labels::ROLE));

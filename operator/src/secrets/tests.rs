@@ -1,4 +1,4 @@
-//! Secrets made at an API server that is a stand-in.
+//! Tests of Secret reconciliation against a fake API server.
 
 use operator_core::key_server::inputs::Defaults;
 use rustls_pki_types::CertificateDer;
@@ -86,7 +86,7 @@ async fn readers_get_a_certificate_once_every_key_server_tells_them_from_adminis
         let pem = secret_text(&secret, TLS_CERTIFICATE).expect("a certificate");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
-        // The library writes the first part first.
+        // `x509_parser` prints the RDNs in encoding order, so reverse them.
         let subject = certificate.subject().to_string();
         Some(subject.rsplit(", ").collect::<Vec<_>>().join(","))
     };

@@ -1,4 +1,4 @@
-//! The Secrets with the authority of the operator's endpoints, and with the one that follows it.
+//! Manages the Secrets with the current and the next CA of the operator's endpoints.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +13,27 @@ use zeroize::Zeroizing;
 use crate::api;
 use crate::authority::Authority;
 
-/// The Secret with the authority that follows.
+/// Name of the Secret that stores the next CA.
 const NEXT: &str = "getvpn-operator-serving-next";
 const CERTIFICATE: &str = "ca.crt";
 const KEY: &str = "ca.key";
-/// Annotation of both Secrets where the installation was made by a version that keeps groups to what is admitted.
+/// Annotation set on both CA Secrets if the operator was first installed with a version that
+/// restricts groups.
 const RESTRICTED: &str = "getvpn.dev/restricted-groups";
 
 type Data = BTreeMap<String, ByteString>;
 
 pub(super) struct Authorities {
-    /// The one that issues.
+    /// The CA that currently issues serving certificates.
     pub(super) present: Authority,
-    /// Certificate of the one that follows, in PEM.
+    /// Certificate of the next CA, in PEM.
     pub(super) next: String,
-    /// Whether groups were kept to what is admitted since there is this installation.
+    /// Whether the operator was first installed with a version that restricts groups.
     pub(super) is_restricted: bool,
 }
 
-/// Reads them, and makes what is not there. The one that follows takes the place of one that is gone.
-/// Errors: What the API server refuses, or what is wrong with a Secret.
+/// Loads both CAs, creating any that is missing. If the current CA was deleted, the next CA is
+/// promoted. Fails if an API request fails or a Secret is invalid.
 pub(super) async fn ensure(secrets: &Api<Secret>) -> anyhow::Result<Authorities> {
     let name = rbac::SERVING_SECRET;
     let present = match secrets.get_opt(name).await? {
@@ -51,7 +52,8 @@ pub(super) async fn ensure(secrets: &Api<Secret>) -> anyhow::Result<Authorities>
         None => create(secrets, NEXT, generate()?, restricted).await?,
     };
     if next.data == present.data {
-        // Another replica may be quicker.
+        // The next CA was promoted, so generate a new one. Another replica may do this
+        // concurrently.
         api::delete(secrets, NEXT, next.uid(), DeleteParams::default()).await?;
         next = create(secrets, NEXT, generate()?, restricted).await?;
     }
@@ -89,7 +91,7 @@ async fn create(
         restricted.then(|| [(RESTRICTED.to_owned(), "true".to_owned())].into());
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(secret) => Ok(secret),
-        // Another replica was quicker: its authority is the one.
+        // Another replica created the Secret first, so use its CA.
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(secrets.get(name).await?),
         Err(error) => Err(error.into()),
     }

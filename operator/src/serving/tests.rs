@@ -1,4 +1,4 @@
-//! Whom the webhook answers: the table of the threat model, tried over TLS.
+//! Tests the webhook's TLS client authentication against each row of the threat model's table.
 
 use axum::Router;
 use clap::Parser as _;
@@ -18,13 +18,13 @@ use crate::threat_model;
 
 const SECTION: &str = "## Whom the webhook answers";
 
-/// Somebody who issues certificates of clients.
+/// A client certificate and key, with the CA that issued them.
 struct Issued {
     authority: String,
     client: (CertificateDer<'static>, PrivateKeyDer<'static>),
 }
 
-/// An authority, and a certificate by it.
+/// Generates a CA and a client certificate signed by it.
 fn issue() -> Issued {
     let key = KeyPair::generate().expect("a key");
     let mut authority = CertificateParams::default();
@@ -41,7 +41,7 @@ fn issue() -> Issued {
     }
 }
 
-/// Whether a request with this certificate is answered.
+/// Returns whether the webhook serves a request from a client that presents the given certificate.
 async fn is_answered(made: &Made, shown: Option<&Issued>) -> bool {
     const ENDPOINT: Endpoint = Endpoint {
         name: "webhook",
@@ -73,7 +73,8 @@ async fn is_answered(made: &Made, shown: Option<&Issued>) -> bool {
     let stream = TcpStream::connect(address).await.expect("connected");
     let connector = TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect(name, stream).await.expect("the operator");
-    // Who is refused hears of it here or below, as the server has the last word of a handshake.
+    // In TLS 1.3 the server verifies the client last, so a rejection surfaces on the write or the
+    // read below.
     let request = b"GET / HTTP/1.1\r\nhost: webhook\r\nconnection: close\r\n\r\n";
     let mut answer = Vec::new();
     let asked = stream.write_all(request).await;

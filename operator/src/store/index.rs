@@ -1,4 +1,4 @@
-//! Finds the objects of a store by keys, as the indexers of client-go do.
+//! Secondary indexes over the objects in a store, like the indexers of client-go.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ pub enum Key {
     Address(IpAddr),
 }
 
-/// Returns the keys of an object other than its namespace.
+/// A function that returns an object's index keys, other than its namespace.
 pub(crate) type Keys<K> = fn(&K) -> Vec<Key>;
 
 /// The namespace and name of an object.
@@ -35,7 +35,7 @@ impl<K: Kind> Index<K> {
         }
     }
 
-    /// Returns the objects with a key, by namespace and name.
+    /// Returns the objects with the index key `key`, sorted by namespace and name.
     pub(super) fn get(&self, key: &Key) -> Vec<Arc<K>> {
         let found = self.objects.get(key).into_iter();
         found.flat_map(BTreeMap::values).cloned().collect()

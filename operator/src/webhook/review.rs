@@ -1,4 +1,5 @@
-//! Reads of a review what decides about a pod, and nothing else: anybody can send one, of any size and form.
+//! Parses only the AdmissionReview fields that injection needs, because any client can send a
+//! review of arbitrary size and shape.
 
 use std::cell::Cell;
 use std::fmt;
@@ -6,22 +7,23 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// Most values that are kept of one review. The largest pod that etcd takes has fewer that matter.
+/// Maximum number of JSON values retained from one review. Even the largest pod that etcd accepts
+/// has fewer relevant values.
 const MOST_VALUES: usize = 20_000;
 
-/// What is kept of a value beside its kind. Texts, numbers and the like are kept as they are; of lists and maps of which nothing
-/// is asked only that they are there.
+/// Selects the children of a JSON value to retain. Scalars are always kept. Arrays and objects with
+/// no selected children are kept empty.
 enum Kept {
     Kind,
-    /// All entries of a map.
+    /// Keeps all entries of an object.
     Entries,
-    /// Some fields of a map.
+    /// Keeps only the listed fields of an object.
     Fields(&'static [(&'static str, Kept)]),
-    /// All elements of a list.
+    /// Keeps all elements of an array, each filtered by the given mask.
     Elements(&'static Kept),
 }
 
-/// What the injector looks at in a pod, and what an answer repeats of a review.
+/// The pod fields that the injector reads, and the request fields that the response needs.
 const REVIEW: Kept = Kept::Fields(&[(
     "request",
     Kept::Fields(&[
@@ -97,8 +99,8 @@ const PROJECTION: Kept = Kept::Fields(&[(
 
 const NAMED: Kept = Kept::Fields(&[("name", Kept::Kind)]);
 
-/// What matters of the review in `octets`.
-/// Fails when it is no JSON, or has more of what matters than any pod.
+/// Parses the AdmissionReview fields that injection needs. Fails on invalid JSON or more than
+/// `MAX_VALUES` retained values.
 pub(super) fn read(octets: &[u8]) -> Result<Value, serde_json::Error> {
     let left = Cell::new(MOST_VALUES);
     let mut deserializer = serde_json::Deserializer::from_slice(octets);

@@ -1,5 +1,7 @@
-//! The objects of a namespace as the API server has them now. Anybody can make us ask, so that one list a second answers all
-//! who wait for the same namespace.
+//! Lists a namespace's resources directly from the API server for the webhook.
+//!
+//! Any client can trigger these lists, so each namespace is listed at most once per second and
+//! waiting requests share the result.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -15,14 +17,14 @@ use tokio::time::Instant;
 use crate::fetch::Namespace;
 use crate::judged::Judged;
 
-/// Time between the beginnings of two lists of one namespace.
+/// Minimum time between the starts of two lists of the same namespace.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long the API server may take: who makes the pod waits for five seconds.
+/// Timeout of a list request. It must stay below the webhook's own timeout of five seconds.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Namespaces that are listed at the same time.
+/// Maximum number of namespaces that are listed concurrently.
 const AT_ONCE: usize = 8;
 
-/// Views of namespaces. Clones share them.
+/// Rate-limited, uncached reads of namespace resources. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Views {
     client: Client,
@@ -30,10 +32,10 @@ pub(super) struct Views {
     namespaces: Arc<Mutex<HashMap<String, Waiting>>>,
 }
 
-/// Those who wait for a namespace, one after the other, and what the last list gave.
+/// The last list result of one namespace. Its lock queues concurrent requests.
 type Waiting = Arc<Turn<Option<View>>>;
 
-/// What the last list gave.
+/// The start time and result of a namespace's most recent list.
 struct View {
     begun: Instant,
     all: Result<Arc<Judged>, String>,
@@ -48,8 +50,8 @@ impl Views {
         }
     }
 
-    /// How many GroupMembers a namespace has, counted after this was called; `None` when the API server does not say.
-    /// Errors: Why they could not be counted.
+    /// Counts the GroupMembers in `namespace` with a new API request. Returns `None` if the API
+    /// server does not report the count.
     pub(super) async fn members(&self, namespace: &str) -> Result<Option<usize>, String> {
         let _place = self.places.acquire().await;
         let api: Api<GroupMember> = Api::namespaced(self.client.clone(), namespace);
@@ -64,8 +66,8 @@ impl Views {
         Ok(others.map(|others| listed.items.len() + others))
     }
 
-    /// The objects of a namespace, listed after this was called. `complete` adds those of other namespaces.
-    /// Errors: Why they could not be listed.
+    /// Returns the resources of `namespace` from a list that started after this call. `add_shared`
+    /// adds the shared groups of other namespaces.
     pub(super) async fn now(
         &self,
         namespace: &str,
@@ -91,7 +93,7 @@ impl Views {
         all
     }
 
-    /// Where those who ask for a namespace wait. Others that nobody waits for are forgotten.
+    /// Returns the slot of `namespace`, and evicts slots that have no waiters and no recent list.
     fn turn(&self, namespace: &str) -> Waiting {
         let mut known = lock(&self.namespaces);
         let now = Instant::now();
@@ -106,7 +108,7 @@ impl Views {
     }
 }
 
-/// The answer of the API server, or why there is none.
+/// Awaits an API request for up to `LIST_TIMEOUT`, converting errors to strings.
 async fn in_time<T>(question: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
     let answer = tokio::time::timeout(PATIENCE, question).await;
     let answer = answer.map_err(|_| "the API server did not answer in time")?;
@@ -132,7 +134,7 @@ mod tests {
         for answer in futures::future::join_all(questions).await {
             answer.expect("listed");
         }
-        // What was listed before them was no answer to their question.
+        // The first list predates these requests, so each kind is listed once more.
         assert_eq!(server.requests().len(), 3);
     }
 

@@ -1,23 +1,23 @@
-//! DER where PEM was expected.
+//! Recognizes DER files that were supplied instead of PEM, to suggest a conversion.
 
-/// What a DER file is, by its first elements.
+/// The type of a DER file, inferred from its first elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Binary {
-    /// Anything that is neither of the others, such as a certificate.
+    /// Any other DER structure, such as a certificate.
     Other,
     /// A private key as PKCS#8, SEC1 or PKCS#1.
     PrivateKey,
-    /// Certificates and keys under a passphrase, as `.p12` and `.pfx` files have them.
+    /// A passphrase-protected PKCS#12 archive (`.p12` or `.pfx`) of certificates and keys.
     Pkcs12,
 }
 
 impl Binary {
-    /// Nothing if `octets` are not one DER SEQUENCE.
+    /// Classifies `bytes`, or returns `None` if they are not exactly one DER SEQUENCE.
     pub(super) fn of(octets: &[u8]) -> Option<Self> {
         const SEQUENCE: u8 = 0x30;
         let content = content(octets).filter(|_| octets.first() == Some(&SEQUENCE))?;
         Some(match content {
-            // Versions: 3 of PKCS#12, 0 and 1 of keys.
+            // The first element is a version INTEGER: 3 for PKCS#12, and 0 or 1 for private keys.
             [2, 1, 3, ..] => Self::Pkcs12,
             [2, 1, 0 | 1, ..] => Self::PrivateKey,
             _ => Self::Other,
@@ -49,7 +49,7 @@ impl Binary {
     }
 }
 
-/// What is inside of `der` if it is one whole element and nothing else.
+/// Returns the content bytes of `der` if it is exactly one complete DER element.
 pub(super) fn content(der: &[u8]) -> Option<&[u8]> {
     let (&first, rest) = der.get(1..)?.split_first()?;
     let (length, content) = if first < 0x80 {

@@ -1,4 +1,4 @@
-//! The parts of a PEM text between `-----BEGIN LABEL-----` and `-----END LABEL-----`.
+//! Splits PEM text into the blocks between `-----BEGIN LABEL-----` and `-----END LABEL-----`.
 
 use rustls_pki_types::pem::{PemObject, SectionKind};
 use zeroize::Zeroizing;
@@ -11,16 +11,16 @@ const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
 pub(super) struct Block<'a> {
-    /// What it says it is.
+    /// The PEM label, such as `CERTIFICATE`.
     pub(super) label: &'a str,
-    /// The line in which it begins, from 1.
+    /// The 1-based line number of the block's BEGIN marker.
     pub(super) line: usize,
-    /// Whether its headers say that it is encrypted (RFC 1421 §4.6.1.1).
+    /// Whether the block's headers mark it as encrypted (RFC 1421 §4.6.1.1).
     pub(super) encrypted: bool,
     base64: Vec<&'a str>,
 }
 
-/// All parts of `text`. Lines that begin with `#` are comments.
+/// Parses all PEM blocks in `text`. Lines that start with `#` are comments.
 pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
     let mut blocks = Vec::new();
     let mut open: Option<Block<'_>> = None;
@@ -59,13 +59,14 @@ pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
     open.map_or(Ok(blocks), |block| Err(block.endless()))
 }
 
-/// Labels are words in capital letters. What else may be there is not repeated in messages.
+/// Returns whether `text` looks like a PEM label: short and uppercase. Other text could be secret
+/// and is never quoted in errors.
 fn is_label(text: &str) -> bool {
     let allowed = |octet: u8| matches!(octet, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
     text.len() <= 40 && text.bytes().all(allowed)
 }
 
-/// Numbered lines. Some programs write `\n` for a line's end, such as those that keep PEM in JSON.
+/// Splits `text` into numbered lines. A literal `\n`, as in PEM embedded in JSON, also ends a line.
 fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split(end).enumerate().flat_map(|(index, line)| {
@@ -75,7 +76,8 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// What is before the next mark, the mark, and what is behind.
+/// Splits `text` at the next BEGIN or END marker into the text before, the marker, and the text
+/// after.
 fn next_mark(text: &str) -> Option<(&str, &'static str, &str)> {
     let marks = [BEGIN, END].into_iter();
     let found = marks.filter_map(|mark| Some((text.find(mark)?, mark)));
@@ -83,7 +85,8 @@ fn next_mark(text: &str) -> Option<(&str, &'static str, &str)> {
     Some((text.get(..at)?, mark, text.get(at + mark.len()..)?))
 }
 
-/// Takes what stands between marks in `line`.
+/// Appends the text between markers to the open block. Outside a block, it only checks for a
+/// malformed BEGIN marker.
 fn take<'a>(open: Option<&mut Block<'a>>, text: &'a str, line: usize) -> Result<(), PemError> {
     let Some(block) = open else {
         if text.contains("BEGIN CERTIFICATE") {
@@ -115,14 +118,15 @@ impl Block<'_> {
         ))
     }
 
-    /// What it holds, in DER.
+    /// Decodes the block's base64 content to DER.
     pub(super) fn der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
-        // The library decodes in constant time. It knows fewer labels than there are.
+        // Use the constant-time base64 decoder of `rustls_pki_types`. It supports only some labels,
+        // so wrap the data as a `PRIVATE KEY`.
         let (begin, end) = (
             "-----BEGIN PRIVATE KEY-----\n",
             "\n-----END PRIVATE KEY-----",
         );
-        // With room for all of it from the start, no copy of a key is left behind.
+        // Reserve the full capacity, so that no reallocation leaves a copy of the key in memory.
         let length: usize = self.base64.iter().map(|part| part.len()).sum();
         let mut pem = Zeroizing::new(String::with_capacity(begin.len() + length + end.len()));
         pem.push_str(begin);

@@ -1,21 +1,23 @@
-//! Metrics as text, in the form that the reader asks for: OpenMetrics 1.0, or the classic text format 0.0.4 of Prometheus.
+//! Encodes metrics in the format that the scraper requests: OpenMetrics 1.0 or the classic
+//! Prometheus text format 0.0.4.
 
 use std::fmt;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
-/// A form of the text.
+/// A text exposition format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// Version 1.0.0 of `application/openmetrics-text`.
     OpenMetrics,
-    /// Version 0.0.4 of `text/plain`, which every reader knows.
+    /// Version 0.0.4 of `text/plain`, which every scraper supports.
     Classic,
 }
 
 impl Format {
-    /// What a reader prefers that sent these `Accept` headers. Who does not name OpenMetrics gets the classic format.
+    /// Selects the format from a request's `Accept` headers. The classic format is the default
+    /// unless OpenMetrics is explicitly accepted.
     pub fn accepted<'a>(headers: impl IntoIterator<Item = &'a str>) -> Self {
         let (mut open_metrics, mut classic) = (0.0, 0.0);
         for range in headers.into_iter().flat_map(|header| header.split(',')) {
@@ -43,7 +45,7 @@ impl Format {
         }
     }
 
-    /// The `Content-Type` of the text.
+    /// Returns the `Content-Type` of this format.
     pub const fn content_type(self) -> &'static str {
         match self {
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
@@ -51,8 +53,7 @@ impl Format {
         }
     }
 
-    /// The metrics of `registry`.
-    /// Fails when one of them cannot be written.
+    /// Encodes the metrics of `registry` in this format. Fails if any metric cannot be encoded.
     pub fn write(self, registry: &Registry) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, registry)?;
@@ -63,8 +64,10 @@ impl Format {
     }
 }
 
-/// Samples are the same in both formats. In the classic one a counter is called as its samples are, with `_total`; what only
-/// OpenMetrics knows, as `info` and `# EOF`, is said otherwise or left out.
+/// Converts OpenMetrics text to the classic format.
+///
+/// Samples are unchanged. Counter names get the `_total` suffix of their samples, `info` metrics
+/// become gauges, and `# EOF` is dropped.
 fn classic(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";
@@ -103,7 +106,7 @@ mod tests {
     fn a_reader_gets_open_metrics_when_it_prefers_it_and_the_classic_format_otherwise() {
         for (accept, expected) in [
             (
-                // Prometheus 2.42.
+                // The header sent by Prometheus 2.42.
                 "application/openmetrics-text;version=1.0.0,application/openmetrics-text;version=0.0.1;q=0.75,\
                  text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
                 Format::OpenMetrics,

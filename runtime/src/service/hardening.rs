@@ -5,19 +5,20 @@ use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::prctl;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 
-/// What the kernel granted of the requested protection.
+/// The hardening measures that were applied successfully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hardening {
     /// No core dump is written and no unprivileged process may attach.
     pub undumpable: bool,
-    /// All pages stay out of swap, those that are mapped later too. Needs an unlimited `memlock` limit.
+    /// Whether all current and future pages are locked against swapping. Requires an unlimited
+    /// `memlock` limit.
     pub memory_locked: bool,
 }
 
-/// Forbids core dumps and attaching, forbids new privileges, and locks memory where allowed.
+/// Disables core dumps and ptrace attachment, sets `no_new_privs`, and locks memory if permitted.
 ///
-/// Memory locking is best effort: a container without the limit still runs, and the caller should
-/// log what was not granted.
+/// Memory locking is best effort: the process still runs in a container with a finite `memlock`
+/// limit. The caller should log the measures that failed.
 pub fn apply() -> Hardening {
     let undumpable = prctl::set_dumpable(false).is_ok()
         & setrlimit(Resource::RLIMIT_CORE, 0, 0).is_ok()
@@ -28,13 +29,15 @@ pub fn apply() -> Hardening {
     }
 }
 
-/// Locks what is mapped and what will be. Keys come later than this.
+/// Locks all current and future mappings, since keys are allocated later. Returns whether it
+/// succeeded.
 ///
-/// Under a finite limit every mapping counts in full, and one too many fails: an allocation in the middle of the work. So
-/// there is no limit, or nothing is locked. CAP_IPC_LOCK would do as well, but only until a process gives it up, as members do;
-/// a limit that was lifted stays lifted.
+/// Memory is locked only if `RLIMIT_MEMLOCK` can be made unlimited. Under a finite limit every
+/// mapping counts in full, so a later allocation could fail. `CAP_IPC_LOCK` also bypasses the
+/// limit, but members drop their capabilities, whereas a raised limit persists.
 fn lock_memory() -> bool {
-    // Pages are locked when they are first touched; else stacks and reserves of the allocator would all become resident.
+    // Lock pages on first access. Otherwise all stacks and allocator reserves would become
+    // resident.
     let on_fault = MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).is_ok()
         && mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE | on_fault).is_ok()
@@ -44,7 +47,7 @@ fn lock_memory() -> bool {
 mod tests {
     use super::*;
 
-    /// A field of this process's status, in kibibytes.
+    /// Reads a field of `/proc/self/status`, in KiB.
     fn status(field: &str) -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").expect("readable");
         let value = status.lines().find_map(|line| line.strip_prefix(field));
@@ -56,7 +59,7 @@ mod tests {
     fn memory_mapped_later_is_locked_too_and_stays_away_until_it_is_touched() {
         let hardening = apply();
         let (locked, resident) = (status("VmLck"), status("VmRSS"));
-        // Much more than other tests map meanwhile.
+        // Allocate far more than concurrent tests do, so that they cannot affect the result.
         let later = std::hint::black_box(vec![0_u8; 1 << 30]);
         let half = 1 << 19;
         let is_locked = status("VmLck").saturating_sub(locked) > half;

@@ -1,5 +1,5 @@
-//! Readiness as a set of named blockers: a process is ready when nothing blocks it, and when it is
-//! not, the answer says what does.
+//! Readiness tracking with named blockers. A process is ready when it has no blockers. Otherwise
+//! the readiness response lists them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ pub struct Health {
     inner: Arc<watch::Sender<State>>,
 }
 
-/// What keeps a process from being ready.
+/// The readiness blockers and the fatal error, if any, of a process.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     blockers: BTreeMap<&'static str, String>,
@@ -20,12 +20,12 @@ pub(crate) struct State {
 }
 
 impl Health {
-    /// A process that nothing blocks.
+    /// Creates a health state with no blockers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Declares `name` as not done yet; `why` is shown to whoever asks.
+    /// Adds or updates the readiness blocker `name`. `reason` appears in the readiness response.
     pub fn block(&self, name: &'static str, why: impl Into<String>) {
         let why = why.into();
         self.inner.send_if_modified(|state| {
@@ -34,20 +34,20 @@ impl Health {
         });
     }
 
-    /// Withdraws the blocker `name`.
+    /// Removes the readiness blocker `name`.
     pub fn unblock(&self, name: &'static str) {
         self.inner
             .send_if_modified(|state| state.blockers.remove(name).is_some());
     }
 
-    /// Declares the process beyond recovery: liveness fails from now on.
+    /// Marks the process as permanently failed, so that liveness checks fail from now on.
     pub fn fail(&self, why: impl Into<String>) {
         self.inner
             .send_modify(|state| state.dead = Some(why.into()));
     }
 
-    /// `Ok` when ready, else one line per blocker.
-    /// Errors: The blockers as `name: why`, one a line.
+    /// Returns `Ok` if the process is ready. Otherwise the error lists one `name: reason` line per
+    /// blocker.
     pub fn ready(&self) -> Result<(), String> {
         let state = self.inner.borrow();
         if state.blockers.is_empty() && state.dead.is_none() {
@@ -62,12 +62,12 @@ impl Health {
         Err(lines.join("\n"))
     }
 
-    /// `Ok` while the process can still do its work.
+    /// Returns `Ok` unless the process was marked as failed.
     pub fn live(&self) -> Result<(), String> {
         self.inner.borrow().dead.clone().map_or(Ok(()), Err)
     }
 
-    /// What says when one of the answers changes.
+    /// Returns a receiver that is notified when readiness or liveness changes.
     pub(crate) fn changes(&self) -> watch::Receiver<State> {
         self.inner.subscribe()
     }

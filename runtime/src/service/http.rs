@@ -1,8 +1,10 @@
-//! HTTP/1.1 with bounds on everything that a peer can hold on to.
+//! An HTTP/1.1 server that limits the connections, time and memory that a client can consume.
 //!
-//! All endpoints keep one rule. The head of a request and its body each have a deadline. Until a request is there as a whole
-//! its connection makes room for others, first that of the address with the most of them; when all have a request under way, an
-//! address makes room for those with fewer. What requests hold in memory is bounded over all connections in the same way.
+//! All endpoints use the same rules. Request headers and bodies each have a deadline. At the
+//! connection limit, a connection without a complete request is evicted, starting with the address
+//! that has the most such connections. If all connections have a request in progress, an address
+//! with more connections yields to an address with fewer. Buffered request bytes are limited across
+//! all connections in the same way.
 
 mod arriving;
 #[cfg(test)]
@@ -30,51 +32,57 @@ use crate::clock;
 use crate::places::{Places, Room, Visit};
 use crate::shutdown::Shutdown;
 
-/// How long a peer may take to say what it wants, as long as nobody keeps connections for later.
+/// Default time for a client to send its request headers, for endpoints whose clients do not pool
+/// idle connections.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// Longest head of a request, in octets, and what is read of a body at a time.
+/// Maximum size of the request headers in bytes, and size of the buffer for reading bodies.
 const LONGEST_HEAD: usize = 16 << 10;
-/// Octets of requests that an endpoint holds at the same time, over all connections.
+/// Maximum number of request bytes that an endpoint buffers across all connections.
 const MOST_OCTETS: usize = 16 << 20;
-/// How long a connection whose time is over may wait for the end of its last request.
+/// Time that a connection past its maximum age gets to finish its last request.
 const LAST_REQUEST: Duration = Duration::from_secs(60);
-/// How long requests under way may take at the end.
+/// Time that in-flight requests get to finish at shutdown.
 const ENDING: Duration = Duration::from_secs(1);
-/// How often the log tells of too many connections: whoever makes them must not fill it.
+/// Minimum interval between warnings about too many connections, so that clients cannot flood the
+/// log.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
-/// What an endpoint is called in logs, and what it bears.
+/// Name and limits of an HTTP endpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint {
-    /// Its name in logs.
+    /// The endpoint's name in logs.
     pub name: &'static str,
-    /// Connections at the same time. One more takes the place of one without a whole request, or else of one of an address
-    /// that has more than its own; when there is none, it is closed at once.
+    /// Maximum number of concurrent connections.
+    ///
+    /// At the limit, a new connection evicts a connection without a complete request, or else a
+    /// connection from an address that has more connections than the new client. If neither exists,
+    /// the new connection is closed.
     pub most_connections: usize,
-    /// How long a connection may be without a request, from the start or after another one. Clients that keep connections for
-    /// later must give them up before that: a request that meets the end is lost.
+    /// Maximum idle time before the first request or between requests. Clients must drop pooled
+    /// connections sooner, because a request sent just as the server closes is lost.
     pub longest_pause: Duration,
-    /// How long requests are taken on one connection. The first one after that is the last, and its answer says so.
+    /// Age after which a connection serves only one more response, which carries
+    /// `Connection: close`.
     pub longest_connection: Duration,
 }
 
 impl Endpoint {
-    /// When a connection ends, whatever is under way.
+    /// Returns the age at which a connection is closed even if a request is in progress.
     fn end(&self) -> Duration {
         self.longest_connection + self.longest_pause + LAST_REQUEST
     }
 }
 
-/// Who is at the other end of a connection. Every request has it among its extensions.
+/// The client of a connection. It is added to the extensions of every request.
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub address: SocketAddr,
-    /// The certificate that it proved itself with, where the endpoint asks for one.
+    /// The client's verified TLS certificate, if the endpoint requests one.
     pub certificate: Option<Arc<CertificateDer<'static>>>,
 }
 
 impl Caller {
-    /// One that was not asked who it is.
+    /// Creates a caller without a client certificate.
     pub(crate) const fn unproven(address: SocketAddr) -> Self {
         Self {
             address,
@@ -83,8 +91,8 @@ impl Caller {
     }
 }
 
-/// Serves `router` until shutdown, over what `handshake` makes of each connection and who it says is there; requests under
-/// way are finished.
+/// Serves `router` until shutdown, then lets in-flight requests finish. `handshake` wraps each
+/// accepted connection, for example in TLS, and identifies the caller.
 pub(crate) async fn serve<S, F>(
     endpoint: Endpoint,
     listener: TcpListener,
@@ -123,7 +131,8 @@ pub(crate) async fn serve<S, F>(
                 continue;
             }
         }
-        // Small messages on an upgraded connection must not wait for an acknowledgement. This fails only if the peer has gone.
+        // Disable Nagle's algorithm, so that small messages on upgraded connections are not
+        // delayed. This fails only if the peer has disconnected.
         let _ = stream.set_nodelay(true);
         let visit = Arc::<Visit>::default();
         let handshake = handshake(stream, peer);
@@ -145,7 +154,7 @@ pub(crate) async fn serve<S, F>(
         places.enter(peer.ip(), visit, task);
     }
     let finished = async { while tasks.join_next().await.is_some() {} };
-    // What does not finish soon is cut off with the process.
+    // Requests that outlast the grace period are aborted.
     let _ = tokio::time::timeout(ENDING, finished).await;
 }
 

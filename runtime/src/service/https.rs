@@ -1,4 +1,5 @@
-//! HTTP/1.1 over TLS, with bounds on everything that a peer can hold on to.
+//! An HTTPS (HTTP/1.1) server that limits the connections, time and memory that a client can
+//! consume.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,11 +18,11 @@ use crate::clock;
 use crate::seldom::Seldom;
 use crate::shutdown::Shutdown;
 
-/// How long a peer may take to prove itself.
+/// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves `router` until shutdown; requests under way are finished. Whatever `tls` holds when a connection comes is what
-/// it is served with.
+/// Serves `router` until shutdown, then lets in-flight requests finish. Each connection uses the
+/// configuration that `tls` holds when it is accepted.
 pub async fn serve(
     endpoint: Endpoint,
     listener: TcpListener,
@@ -31,7 +32,8 @@ pub async fn serve(
 ) {
     let refusals = Arc::new(Seldom::default());
     http::serve(endpoint, listener, router, shutdown, move |stream, peer| {
-        // What holds now decides: credentials may have been replaced since the last connection.
+        // Read the TLS configuration for each connection, because the credentials may have been
+        // rotated.
         let acceptor = TlsAcceptor::from(tls.borrow().clone());
         handshake(endpoint.name, acceptor, stream, peer, Arc::clone(&refusals))
     })

@@ -8,23 +8,25 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
-/// The number of lines that may wait for a peer.
+/// Maximum number of lines queued for sending to a peer.
 const QUEUE_LENGTH: usize = 2048;
 
-/// Queues encoded lines for a stream. Dropping it closes the stream.
+/// The sending end of a stream's queue of encoded lines. Dropping it closes the stream.
 pub type Sender = mpsc::Sender<Arc<[u8]>>;
 
-/// The lines that [`exchange`] sends.
+/// The receiving end of the queue, from which [`exchange`] takes the lines to send.
 pub type Outgoing = mpsc::Receiver<Arc<[u8]>>;
 
-/// Creates the queue of a stream.
+/// Creates the send queue of a stream.
 pub fn channel() -> (Sender, Outgoing) {
     mpsc::channel(QUEUE_LENGTH)
 }
 
-/// Sends the `outgoing` lines and passes each received value to `handle`, until the sender is dropped.
+/// Sends the `outgoing` lines and passes each received value to `handle`, until the sender is
+/// dropped.
 ///
-/// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends more than `max_bytes` in one line.
+/// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends more than
+/// `max_bytes` in one line.
 pub async fn exchange<T: DeserializeOwned>(
     stream: impl AsyncRead + AsyncWrite,
     mut outgoing: Outgoing,

@@ -1,12 +1,12 @@
-//! Files with keys, and who may read them.
+//! Checks the file permissions of private keys.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Permission of everybody to read.
+/// The mode bit that makes a file world-readable.
 const EVERYBODY_READS: u32 = 0o004;
 
-/// Says so, with the remedy, if everybody on this machine may read the key in `file`.
+/// Returns a warning with a suggested fix if the key in `file` is world-readable.
 pub fn exposed(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     (mode & EVERYBODY_READS != 0).then(|| {

@@ -1,4 +1,4 @@
-//! Structured logs on standard error, as text for people or JSON for collectors; and traces for who wants them.
+//! Sets up structured logging to stderr, as text or JSON, and optional trace export.
 
 use clap::{Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
@@ -16,18 +16,17 @@ pub enum LogFormat {
     Json,
 }
 
-/// Command-line options about logs and traces; flatten this into a program's own arguments.
+/// Command-line options for logging and tracing, to be flattened into a binary's arguments.
 #[derive(Args, Clone, Debug)]
 pub struct LogArguments {
-    /// Which events to log: a level (error, warn, info, debug, trace) or a filter such as
-    /// `info,keyserver=debug`
+    /// Log level (error, warn, info, debug, trace), or a filter such as `info,keyserver=debug`
     #[arg(long, env = "GETVPN_LOG", default_value = "info", global = true)]
     pub log: String,
     /// Log format
     #[arg(long, env = "GETVPN_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, global = true)]
     pub log_format: LogFormat,
-    /// Collector that traces are sent to by OTLP over HTTP, such as `http://collector.example:4318`; without one there
-    /// are none
+    /// OTLP/HTTP collector to send traces to, such as `http://collector.example:4318`; tracing is
+    /// off if unset
     #[arg(
         long,
         env = "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -38,7 +37,8 @@ pub struct LogArguments {
 }
 
 impl LogArguments {
-    /// The collector of traces. An empty name, as an environment may have it, is none.
+    /// Returns the URL of the trace collector. An empty value, as from a blank environment
+    /// variable, counts as unset.
     pub fn collector(&self) -> Option<&str> {
         self.traces_endpoint
             .as_deref()
@@ -46,14 +46,15 @@ impl LogArguments {
     }
 }
 
-/// Why logging could not be set up.
+/// An error from initializing logging.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct LogError(String);
 
-/// Installs the process-wide log writer, and what makes traces of `program` if there is a collector. Call once, first thing
-/// in `main`.
-/// Fails when the filter cannot be parsed, or a log writer is installed already.
+/// Installs the global log subscriber, and enables tracing for `binary_name` if a collector is
+/// configured. Call this once, at the start of `main`.
+///
+/// Fails if the filter is invalid or a subscriber is already installed.
 pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogError> {
     let filter = EnvFilter::try_new(&arguments.log).map_err(|error| {
         LogError(format!(
@@ -69,7 +70,8 @@ pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogEr
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
     };
     installed.map_err(|error| LogError(format!("logging is set up already: {error}")))?;
-    // Nothing stays undone for want of traces, least of all a member's firewall rules.
+    // A tracing error must not abort startup, which would leave a member without its firewall
+    // rules.
     if let Err(error) = traces::begin(program, arguments.collector()) {
         tracing::warn!(error, "cannot send traces");
     }

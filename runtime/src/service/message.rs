@@ -1,8 +1,9 @@
-//! What a program tells the people who run it.
+//! A catalog of the operational events that a binary reports to administrators.
 //!
-//! A program lists its events with [`messages!`](crate::messages), each with all that is to be said of it.
-//! [`tell!`](crate::tell) writes one to the log, with its code, and counts it; [`Counts`] publishes how often each
-//! happened. The page `docs/reference/messages.md` comes from the same lists, so that no event is without its entry.
+//! Each binary declares and documents its events with [`messages!`](crate::messages).
+//! [`log_event!`](crate::log_event) logs an event with its code and counts it, and
+//! [`EventCountCollector`] exports the counts. `docs/reference/messages.md` is generated from the
+//! same declarations, so every event is documented.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,45 +13,45 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
-/// How much an event matters; also the level of its line in the log.
+/// The severity of an event, which is also its log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// Something does not work, and somebody has to act.
+    /// A failure that requires action from an administrator.
     Error,
     Warning,
     /// A change of state.
     Info,
-    /// One of many; in the log only when asked for.
+    /// A frequent event, logged only at debug level.
     Debug,
 }
 
-/// An event that a program can tell of.
+/// The catalog entry of one event that a binary can log.
 #[derive(Debug)]
 pub struct Message {
-    /// A stable word for filters and alerts.
+    /// A stable identifier for log filters and alerts.
     pub code: &'static str,
-    /// How much it matters.
+    /// The event's severity and log level.
     pub severity: Severity,
-    /// What happened: the text of the line in the log.
+    /// The log message.
     pub text: &'static str,
-    /// What to do, or what the fields of the line say; Markdown, empty when there is nothing to add.
+    /// The recommended action or an explanation of the log fields, in Markdown. May be empty.
     pub advice: &'static str,
-    /// By which messages Cisco routers tell of it, and notifications of CISCO-GDOI-MIB; Markdown.
+    /// The equivalent Cisco syslog messages and CISCO-GDOI-MIB notifications, in Markdown.
     pub cisco: &'static str,
-    /// By which Event or condition Kubernetes shows it; Markdown.
+    /// The equivalent Kubernetes Event or condition, in Markdown.
     pub kubernetes: &'static str,
     #[doc(hidden)]
     pub told: Told,
 }
 
 impl Message {
-    /// Counts one more; [`tell!`](crate::tell) does so by itself.
+    /// Increments the event's counter. [`log_event!`](crate::log_event) calls this automatically.
     pub fn count(&self) {
         self.told.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// How often an event happened since the process began.
+/// The number of times that an event has occurred since the process started.
 #[derive(Debug)]
 pub struct Told(AtomicU64);
 
@@ -61,7 +62,7 @@ impl Told {
     }
 }
 
-/// Publishes how often each of these events happened, as `events_total` by `code`.
+/// A Prometheus collector that exports event counts as `events_total`, labelled by `code`.
 #[derive(Debug)]
 pub struct Counts(pub &'static [&'static Message]);
 
@@ -77,7 +78,7 @@ impl Collector for Counts {
     }
 }
 
-/// Lists the events of a program: a static [`Message`] for each, and `ALL`.
+/// Declares the events of a binary: a static [`Message`] for each event, and the list `ALL`.
 ///
 /// ```
 /// use runtime::message::Severity;
@@ -86,13 +87,13 @@ impl Collector for Counts {
 ///     DOOR_OPENED {
 ///         code: "door_opened",
 ///         severity: Severity::Info,
-///         text: "somebody opened the door",
+///         text: "the door was opened",
 ///         advice: "",
 ///         cisco: "",
 ///         kubernetes: "",
 ///     }
 /// }
-/// runtime::tell!(&DOOR_OPENED, side = "front");
+/// runtime::log_event!(&DOOR_OPENED, side = "front");
 /// assert_eq!(ALL.len(), 1);
 /// ```
 #[macro_export]
@@ -106,12 +107,13 @@ macro_rules! messages {
             };
         )*
 
-        /// Every event that this program tells of.
+        /// All events that this binary can log.
         pub static ALL: &[&$crate::message::Message] = &[$(&$name),*];
     };
 }
 
-/// Writes an event to the log, with its code and the fields that follow it as in `tracing::info!`, and counts it.
+/// Logs an event with its code and increments its counter. Additional fields use the syntax of
+/// `tracing::info!`.
 #[macro_export]
 macro_rules! tell {
     ($message:expr $(, $($fields:tt)*)?) => {{

@@ -1,4 +1,4 @@
-//! What only services need, which run on Linux.
+//! Support for long-running services. Linux only.
 
 pub mod exposition;
 pub mod hardening;
@@ -21,6 +21,6 @@ pub mod unix_http;
 pub mod vm_generation;
 pub mod watched;
 
-// For `tell!`, so that its callers need not know by what it writes.
+// Re-exported for `log_event!`, so that its callers need no direct dependency on `tracing`.
 #[doc(hidden)]
 pub use tracing;

@@ -1,4 +1,5 @@
-//! Tells the service manager how this process is (`sd_notify`(3)). Does nothing where none asks for it.
+//! Reports readiness and status to systemd (`sd_notify`(3)). Does nothing if `NOTIFY_SOCKET` is
+//! unset.
 
 use std::ffi::OsStr;
 use std::io;
@@ -10,8 +11,8 @@ use tokio::net::UnixDatagram;
 
 use crate::health::Health;
 
-/// Tells the service manager that this process serves, and from now on what keeps it from being ready. Call inside a tokio
-/// runtime.
+/// Sends `READY=1` to the service manager, followed by a status update whenever the readiness
+/// blockers change. Must be called inside a tokio runtime.
 pub fn serving(health: &Health) {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
@@ -24,7 +25,7 @@ pub fn serving(health: &Health) {
     }
 }
 
-/// A name that begins with `@` is not one of a file.
+/// Connects to the notification socket. A leading `@` denotes an abstract socket name.
 fn connect(place: &OsStr) -> io::Result<UnixDatagram> {
     let address = match place.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -88,7 +89,7 @@ mod tests {
             hear(&manager).await,
             "STATUS=not ready: keys: not registered yet"
         );
-        // Nothing new is nothing to tell.
+        // An unchanged blocker must not trigger a notification.
         health.block("keys", "not registered yet");
         health.unblock("keys");
         assert_eq!(hear(&manager).await, "STATUS=ready");

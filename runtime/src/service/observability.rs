@@ -1,7 +1,7 @@
-//! The plain-HTTP endpoint of a process for probes and Prometheus: `/livez`, `/readyz`, `/metrics`.
+//! The plain HTTP endpoint for health probes and Prometheus: `/livez`, `/readyz` and `/metrics`.
 //!
-//! It serves no secret and changes nothing, so it needs no TLS; bind it to loopback or the pod's
-//! own address.
+//! It is read-only and exposes no secrets, so it does not use TLS. Bind it to loopback or to the
+//! pod's own address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::exposition::Format;
 use crate::health::Health;
 use crate::shutdown::Shutdown;
 
-/// Anybody may ask here, and every answer is there at once.
+/// Connection limits of the metrics endpoint, which is unauthenticated and always responds
+/// immediately.
 const BOUNDS: http::Endpoint = http::Endpoint {
     name: "metrics",
     most_connections: 64,

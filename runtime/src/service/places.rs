@@ -1,4 +1,5 @@
-//! Who may stay when an endpoint is full: decided by what each address holds, so that one host takes nothing from others.
+//! Limits an endpoint's connections and buffered bytes. Eviction is based on usage per source
+//! address, so that one host cannot starve other clients.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,16 +8,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::task::AbortHandle;
 
-/// Connections without a whole request at the same time. Each holds buffers, and a handshake the most of all.
+/// Maximum number of concurrent connections without a complete request. Each holds buffers,
+/// especially during a TLS handshake.
 const MOST_UNFINISHED: usize = 1024;
 
-/// The open connections of one endpoint. Without a whole request there are 1024 at most.
+/// Tracks the open connections of one endpoint and enforces its limits. At most 1024 connections
+/// may be without a complete request.
 pub struct Places {
     most: usize,
     most_octets: usize,
     octets: AtomicUsize,
     open: Mutex<Vec<Place>>,
-    /// `open` may grow to this length before it has to be searched again.
+    /// Number of connections below which new connections are admitted without scanning the list.
     free_below: AtomicUsize,
 }
 
@@ -26,21 +29,21 @@ struct Place {
     task: AbortHandle,
 }
 
-/// What a connection holds.
+/// The request state and buffered byte count of one connection.
 #[derive(Debug, Default)]
 pub struct Visit {
-    /// Whether a request has arrived whole and is under way.
+    /// Whether a complete request has been received and is being handled.
     busy: AtomicBool,
     octets: AtomicUsize,
 }
 
 impl Visit {
-    /// A whole request has arrived.
+    /// Records that a complete request has been received.
     pub fn arrived(&self) {
         self.busy.store(true, Ordering::Relaxed);
     }
 
-    /// The request is over, and the next one is waited for.
+    /// Records that the request has finished and the connection is waiting for the next.
     pub fn rests(&self) {
         self.busy.store(false, Ordering::Relaxed);
     }
@@ -55,7 +58,8 @@ impl Visit {
 }
 
 impl Places {
-    /// For so many connections at the same time, and so many octets of what arrives on all of them.
+    /// Creates a limiter for `max_connections` concurrent connections and `max_bytes` of buffered
+    /// request data across all of them.
     pub fn new(most: usize, most_octets: usize) -> Self {
         Self {
             most,
@@ -70,8 +74,8 @@ impl Places {
         crate::lock(&self.open)
     }
 
-    /// Sees to a place for a connection from `source`: answers whether there is one, and whether that took something from
-    /// somebody.
+    /// Decides whether to admit a new connection from `source`, evicting another connection if
+    /// necessary.
     pub fn make_room(&self, source: IpAddr) -> Room {
         let mut open = self.open();
         if open.len() < self.free_below.load(Ordering::Relaxed) {
@@ -82,7 +86,8 @@ impl Places {
         let free_below = self
             .most
             .min(open.len() + MOST_UNFINISHED.saturating_sub(unfinished));
-        // A finished task keeps its memory until the next search.
+        // Rescan after the list grows by 1/16, because finished tasks hold their memory until a
+        // scan removes them.
         self.free_below.store(
             free_below.min(open.len() + open.len() / 16),
             Ordering::Relaxed,
@@ -90,10 +95,11 @@ impl Places {
         if open.len() < free_below {
             return Room::Free;
         }
-        // Of those that ask for nothing yet, the address with the most of them gives up its oldest one.
+        // Prefer connections without a complete request: evict the oldest from the address that has
+        // the most of them.
         let victim =
             first_of_the_most(&open, |place| usize::from(!place.visit.is_busy())).or_else(|| {
-                // Requests under way are cut off only for somebody who has fewer of them.
+                // Abort an in-flight request only in favour of an address with fewer connections.
                 let own = open.iter().filter(|place| place.source == source).count();
                 let victim = first_of_the_most(&open, |_| 1)?;
                 let holder = open.get(victim)?.source;
@@ -109,7 +115,7 @@ impl Places {
         }
     }
 
-    /// Takes a place for a connection that `task` serves.
+    /// Starts tracking a connection that `task` serves.
     pub fn enter(&self, source: IpAddr, visit: Arc<Visit>, task: AbortHandle) {
         self.open().push(Place {
             source,
@@ -118,8 +124,9 @@ impl Places {
         });
     }
 
-    /// Counts octets of a request that is arriving. When there are too many in all, the address that holds the most gives
-    /// up its largest request. Answers whether that is another one than this.
+    /// Adds `bytes` of an incoming request to the buffered total. Over the limit, evicts the
+    /// largest request of the address that buffers the most. Returns `false` if that is the
+    /// caller's own request, which must then fail.
     pub fn hold(&self, visit: &Arc<Visit>, octets: usize) -> bool {
         visit.octets.fetch_add(octets, Ordering::Relaxed);
         let mut all = self.octets.fetch_add(octets, Ordering::Relaxed) + octets;
@@ -151,7 +158,7 @@ impl Places {
         true
     }
 
-    /// Nothing of what arrived is held any more.
+    /// Releases all bytes reserved by a connection.
     pub fn release(&self, visit: &Visit) {
         let octets = visit.octets.swap(0, Ordering::Relaxed);
         self.octets.fetch_sub(octets, Ordering::Relaxed);
@@ -164,17 +171,17 @@ impl Places {
     }
 }
 
-/// Whether there is a place for one more connection.
+/// The limiter's decision on a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
     Free,
-    /// Yes: another connection was closed for it.
+    /// The connection was admitted after another connection was evicted.
     Made,
     None,
 }
 
-/// The oldest place that counts, of the address for which `count` gives the most. Of equals the address with the oldest one
-/// is taken.
+/// Finds the address with the highest total `weight` and returns the index of its oldest connection
+/// with non-zero weight. Ties go to the oldest connection.
 fn first_of_the_most(open: &[Place], count: impl Fn(&Place) -> usize) -> Option<usize> {
     let mut all: BTreeMap<IpAddr, usize> = BTreeMap::new();
     for place in open {
@@ -182,7 +189,7 @@ fn first_of_the_most(open: &[Place], count: impl Fn(&Place) -> usize) -> Option<
     }
     let counting = open.iter().enumerate().filter(|(_, it)| count(it) > 0);
     counting
-        // Of equals the last one is taken.
+        // `max_by_key` returns the last maximum, so reverse the order to get the oldest connection.
         .rev()
         .max_by_key(|(_, place)| all.get(&place.source).copied())
         .map(|(place, _)| place)
@@ -198,7 +205,7 @@ mod tests {
         IpAddr::from([127, 0, 0, host])
     }
 
-    /// Places of these hosts, each with whether it is busy.
+    /// Builds a full limiter with one connection for each `(host, is_busy)` pair.
     fn places(tasks: &mut JoinSet<()>, hosts: &[(u8, bool)]) -> Places {
         let places = Places::new(hosts.len(), 1 << 20);
         for (host, busy) in hosts {

@@ -1,12 +1,12 @@
-//! Lines of the log that anybody can cause: one a second is written, however many there are.
+//! Limits log messages that remote clients can trigger to one per second.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Time between two lines.
+/// Minimum interval between two log messages.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Says which of many like lines are written, and counts the others.
+/// A rate limiter for one kind of log message, which counts the suppressed messages.
 #[derive(Debug, Default)]
 pub struct Seldom(Mutex<Lines>);
 
@@ -17,7 +17,8 @@ struct Lines {
 }
 
 impl Seldom {
-    /// Asks for one more line at `now`. When it may be written, the answer is how many were left out since the last one.
+    /// Returns `None` if a message at `now` must be suppressed. Otherwise returns the number of
+    /// messages suppressed since the last logged message.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut lines = crate::lock(&self.0);
         let soon = |last: Instant| now.saturating_duration_since(last) < PAUSE;

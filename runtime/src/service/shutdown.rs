@@ -1,36 +1,37 @@
-//! Orderly end on SIGTERM or SIGINT.
+//! Graceful shutdown on SIGTERM or SIGINT.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Tells every task of a process that it should end.
+/// A shutdown signal that any task can clone and wait for.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     receiver: watch::Receiver<bool>,
 }
 
-/// Ends a process from within, for example on request of an administrator.
+/// A handle that starts the shutdown from within the process, for example at an administrator's
+/// request.
 #[derive(Clone, Debug)]
 pub struct Trigger {
     sender: watch::Sender<bool>,
 }
 
 impl Trigger {
-    /// Asks every task to end; later calls do nothing.
+    /// Signals all tasks to shut down. Further calls have no effect.
     pub fn fire(&self) {
         self.sender.send_replace(true);
     }
 }
 
 impl Shutdown {
-    /// A shutdown that only its [`Trigger`] starts.
+    /// Creates a shutdown signal that only the returned [`Trigger`] fires.
     pub fn manual() -> (Trigger, Self) {
         let (sender, receiver) = watch::channel(false);
         (Trigger { sender }, Self { receiver })
     }
 
-    /// A shutdown started by SIGTERM, SIGINT or its [`Trigger`]. Call inside a tokio runtime.
-    /// Fails when the signal handlers cannot be installed.
+    /// Creates a shutdown signal that SIGTERM, SIGINT or the returned [`Trigger`] fires. Must be
+    /// called inside a tokio runtime. Fails if the signal handlers cannot be installed.
     pub fn on_signals() -> std::io::Result<(Trigger, Self)> {
         let (trigger, shutdown) = Self::manual();
         let mut terminate = signal(SignalKind::terminate())?;
@@ -46,14 +47,15 @@ impl Shutdown {
         Ok((trigger, shutdown))
     }
 
-    /// Whether the process should end.
+    /// Returns whether shutdown has been requested.
     pub fn requested(&self) -> bool {
         *self.receiver.borrow()
     }
 
-    /// Completes when the process should end. Cancel-safe.
+    /// Waits until shutdown is requested. Cancel-safe.
     pub async fn wait(&mut self) {
-        // An error means that every trigger is gone: nobody can ask any more, so wait for ever.
+        // An error means that all triggers were dropped, so shutdown can never be requested. Wait
+        // forever.
         if self
             .receiver
             .wait_for(|requested| *requested)

@@ -1,4 +1,4 @@
-//! Notices that the machine stood still, by its clocks.
+//! Detects that the machine was suspended or paused, by comparing its clocks.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,9 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::clock::{now, since_epoch};
 
-/// Time since the machine booted, including time spent suspended (`CLOCK_BOOTTIME`).
+/// Returns the time since boot, including time spent suspended (`CLOCK_BOOTTIME`).
 ///
-/// Falls back to zero only when the kernel does not know the clock, which Linux has had since
-/// 2.6.39.
+/// Returns zero only if the kernel lacks this clock, which Linux has had since 2.6.39.
 fn since_boot() -> Duration {
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, |time| {
         let seconds = u64::try_from(time.tv_sec()).unwrap_or(0);
@@ -18,13 +17,13 @@ fn since_boot() -> Duration {
     })
 }
 
-/// What the machine's clocks show at one moment.
+/// A simultaneous reading of the monotonic, wall and boot clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clocks {
     pub monotonic: Instant,
-    /// As [`since_epoch`].
+    /// Wall-clock time, as returned by [`since_epoch`].
     pub wall: Duration,
-    /// Since the machine booted, including time spent suspended.
+    /// Time since boot, including time spent suspended.
     pub boot: Duration,
 }
 
@@ -37,9 +36,11 @@ impl Clocks {
         }
     }
 
-    /// For how long the machine stood still since it showed `earlier`, as far as its clocks tell: by so much another one is
-    /// ahead of the monotonic one. The boot-time clock is when the machine slept. A virtual machine that was saved or moved
-    /// finds its wall clock behind, and has it set forward sooner or later; so does one whose administrator sets it.
+    /// Estimates how long the machine was suspended since `earlier`, as the amount by which the
+    /// wall or boot clock advanced more than the monotonic clock.
+    ///
+    /// The boot clock reveals system sleep. The wall clock reveals a saved or migrated VM once the
+    /// clock is stepped forward. A manual forward step looks the same.
     pub fn stood_since(&self, earlier: &Self) -> Duration {
         let counted = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);
@@ -77,7 +78,7 @@ mod tests {
         assert_eq!(later(1_017, 52).stood_since(&earlier), 15 * second);
         assert_eq!(later(1_002, 67).stood_since(&earlier), 15 * second);
         assert_eq!(later(1_017, 67).stood_since(&earlier), 15 * second);
-        // One that is set back says nothing.
+        // A wall clock that was stepped back does not indicate a suspension.
         assert_eq!(later(400, 52).stood_since(&earlier), Duration::ZERO);
     }
 }

@@ -1,8 +1,10 @@
-//! Traces, for who asks for them: pieces of work as OpenTelemetry spans, sent by OTLP over HTTP.
+//! Optional OpenTelemetry tracing, exported with OTLP over HTTP.
 //!
-//! Programs measure their work for the metrics anyway, so a span is made when the work is over: nothing is kept for
-//! work that never ends, such as registrations that somebody only opens. There is no thread before the first span: it
-//! starts with the privileges that are left by then, and a program that answers one question and ends has none.
+//! Operations are already timed for metrics, so a span is created only after its operation has
+//! finished. No state is kept for operations that never finish, such as abandoned registrations.
+//!
+//! The exporter thread starts with the first span. It therefore inherits only the privileges that
+//! remain at that point, and one-shot commands never start it.
 
 mod collector;
 
@@ -21,45 +23,47 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 use crate::clock;
 use collector::Collector;
 
-/// How long the last spans may take to reach the collector when the process ends.
+/// Timeout for flushing the remaining spans at process exit.
 const ENDING: Duration = Duration::from_secs(1);
 
-/// The traces of this process; nothing while nobody asked for them.
+/// The process-wide tracing state; unset if tracing is disabled.
 static PROCESS: OnceLock<Traces> = OnceLock::new();
 
-/// Records work of this process that began at `begun` and is over now. `describe` says more about it; without traces it
-/// is not even called.
+/// Records a span for an operation that began at `started` and has just finished. `describe` adds
+/// attributes, and is not called if tracing is disabled.
 pub fn record(name: &'static str, begun: Instant, describe: impl FnOnce(&Span<'_>)) {
     if let Some(traces) = PROCESS.get() {
         traces.record(name, begun, describe);
     }
 }
 
-/// Sends what is left, within a second. Call last thing in `main`.
+/// Flushes the remaining spans, waiting at most one second. Call this at the end of `main`.
 pub fn finish() {
     if let Some(traces) = PROCESS.get() {
         traces.finish();
     }
 }
 
-/// From now on [`record`] makes spans of `program` for the collector at `endpoint`, or at the one that the environment has
-/// for traces alone. An error says why there are none, and what to name instead.
+/// Enables [`record`] for `binary_name`. Spans go to `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` if it is
+/// set, and otherwise to `endpoint`. The error explains why tracing stays disabled and how to fix
+/// it.
 pub(crate) fn begin(program: &'static str, endpoint: Option<&str>) -> Result<(), String> {
-    // The variable for traces alone names the whole address (OpenTelemetry, "Endpoint URLs for OTLP/HTTP").
+    // The traces-specific variable is a complete URL, so no path is appended (OpenTelemetry,
+    // "Endpoint URLs for OTLP/HTTP").
     let whole = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
     let address = whole
         .filter(|address| !address.is_empty())
         .or_else(|| endpoint.map(|base| format!("{}/v1/traces", base.trim_end_matches('/'))));
     if let Some(address) = address {
-        // Only the first call of a process counts, as for its log.
+        // As with logging, only the first initialization in a process takes effect.
         let _ = PROCESS.set(Traces::new(program, &address)?);
     }
     Ok(())
 }
 
-/// A piece of work that is over, and is being described.
+/// The span of a finished operation, to which attributes can be added.
 ///
-/// Say what the log says, in the same words: names, addresses, counts and reasons. Never a key.
+/// Use the same names, addresses, counts and reasons as the log. Never record key material.
 pub struct Span<'a> {
     tracer: &'a SdkTracer,
     context: Context,
@@ -85,18 +89,18 @@ impl<'a> Span<'a> {
         }
     }
 
-    /// States one thing about the work.
+    /// Sets an attribute on the span.
     pub fn set(&self, attribute: &'static str, value: impl Into<Value>) {
         let span = self.context.span();
         span.set_attribute(KeyValue::new(attribute, value));
     }
 
-    /// States that the work failed, and why.
+    /// Marks the span as failed with the given cause.
     pub fn fail(&self, cause: impl Into<Cow<'static, str>>) {
         self.context.span().set_status(Status::error(cause));
     }
 
-    /// Records a part of the work as a span of its own.
+    /// Records a child span for one phase of the operation.
     pub fn part(&self, name: &'static str, from: Instant, to: Instant) {
         let part = Span::new(self.tracer, name, from, self.now, &self.context);
         part.end(to);
@@ -109,32 +113,33 @@ impl<'a> Span<'a> {
     }
 }
 
-/// The wall-clock time of an instant in the past.
+/// Converts a past monotonic instant to wall-clock time.
 fn time_of(instant: Instant, (now, time): (Instant, SystemTime)) -> SystemTime {
     let ago = now.saturating_duration_since(instant);
     time.checked_sub(ago).unwrap_or(UNIX_EPOCH)
 }
 
-/// Where the spans of a program go.
+/// The lazily started span exporter of a process.
 struct Traces {
     sender: LazyLock<Sender, Box<dyn FnOnce() -> Sender + Send>>,
 }
 
-/// What runs from the first span on. Its queue is bounded: spans that do not fit are dropped.
+/// The tracer and batch exporter, started by the first span. Spans are dropped when the export
+/// queue is full.
 struct Sender {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
 }
 
 impl Traces {
-    /// Prepares spans of `program` for the collector at `address`; asks nobody yet.
+    /// Configures span export to the collector at `address`, without connecting yet.
     fn new(program: &'static str, address: &str) -> Result<Self, String> {
         let uri = address.parse::<Uri>().ok();
         if !matches!(
             uri.as_ref().and_then(Uri::scheme_str),
             Some("http" | "https")
         ) {
-            // The address is not repeated: it may have a password in it.
+            // Omit the address from the error, because it may contain a password.
             let advice = "the collector's address is no URL; name one such as `http://collector.example:4318`";
             return Err(advice.to_owned());
         }
@@ -169,13 +174,15 @@ impl Traces {
 
     fn finish(&self) {
         if let Some(sender) = LazyLock::get(&self.sender) {
-            // What the collector did not take in time is lost; it was said when it did not answer.
+            // Spans that are not exported in time are dropped. The HTTP client logs export
+            // failures.
             let _ = sender.provider.shutdown_with_timeout(ENDING);
         }
     }
 }
 
-/// Who sends: what the environment says, else the program's name and version.
+/// Builds the OpenTelemetry resource from the binary's name and version. Environment variables
+/// override both.
 fn resource(program: &'static str) -> Resource {
     let resource = Resource::builder_empty()
         .with_service_name(format!("getvpn-{program}"))

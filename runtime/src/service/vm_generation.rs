@@ -11,14 +11,15 @@ use nix::errno::Errno;
 /// The netlink group to which the kernel sends uevents.
 const KERNEL_EVENTS: u32 = 1;
 
-/// The variable that marks the uevent of a new generation.
+/// The uevent variable that signals a new VM generation ID.
 const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
 
-/// A subscription to the kernel's uevents.
+/// A subscription to the kernel uevents that signal a new VM generation ID.
 pub struct VmGeneration(Option<TokioSocket>);
 
 impl VmGeneration {
-    /// Subscribes, or logs a warning if that is not possible. Needs a tokio runtime.
+    /// Subscribes to kernel uevents, or logs a warning if that fails. Must be called inside a tokio
+    /// runtime.
     pub fn watch() -> Self {
         Self(subscribe().inspect_err(warn).ok())
     }
@@ -35,7 +36,7 @@ impl VmGeneration {
                         return;
                     }
                 }
-                // The socket overflowed.
+                // The receive buffer overflowed and some uevents were lost. Keep listening.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => {
                     warn(&error);

@@ -1,30 +1,31 @@
-//! Notices that files changed, whether they were written again or, as in the volumes of Kubernetes,
-//! a symbolic link above them was swapped.
+//! Detects file changes by polling. It notices both rewritten files and the symlink swap that
+//! Kubernetes uses to update volumes.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How often files are looked at.
+/// Interval at which files are checked for changes.
 pub const PERIOD: Duration = Duration::from_secs(2);
 
-/// Files, and how they looked when they were last looked at.
+/// A set of watched files, with their metadata from the last check.
 pub struct Watched {
     paths: Vec<PathBuf>,
     seen: Vec<Signature>,
 }
 
-/// What changes when a file is written or replaced; `None` while there is no file.
+/// A file's device, inode, modification time and size; `None` if the file does not exist.
 type Signature = Option<(u64, u64, i64, i64, u64)>;
 
 impl Watched {
-    /// Watches `paths` from now on. Make it before the files are read, so that no change is missed.
+    /// Starts watching `paths`. Create the watcher before reading the files, so that no change is
+    /// missed.
     pub fn new(paths: Vec<PathBuf>) -> Self {
         let seen = look(&paths);
         Self { paths, seen }
     }
 
-    /// Whether anything changed since the last time.
+    /// Returns whether any file changed since the previous check.
     pub fn changed(&mut self) -> bool {
         let now = look(&self.paths);
         let changed = now != self.seen;
@@ -60,7 +61,7 @@ mod tests {
             std::fs::create_dir(&directory).expect("made");
             std::fs::write(directory.join("tls.crt"), "same length").expect("written");
         }
-        // As kubelet does: ..data points at a directory, and the file at ..data/file.
+        // Mimic the kubelet: `..data` links to a directory, and the file links to `..data/<name>`.
         let data = home.path().join("..data");
         symlink("a", &data).expect("linked");
         let file = home.path().join("tls.crt");

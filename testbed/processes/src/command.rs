@@ -1,4 +1,4 @@
-//! Programs that are run to their end.
+//! Helpers for running commands to completion.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use crate::{Error, kill_tree};
 
-/// Between two looks at a program that may be stopped.
+/// Interval at which a cancellable command is polled.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Lines of what a program said that are part of an error.
+/// Number of output lines included in an error.
 const LINES: usize = 20;
 
-/// A command that runs `program` in a network namespace. `ip` becomes the program, so that the process is its own.
+/// Builds a command that runs `program` in a network namespace. `ip netns exec` execs the program,
+/// so the child's PID is the program's PID.
 pub fn inside(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
-    // The PATH of users other than root lacks the directory of `nft`.
+    // `nft` is in an sbin directory, which non-root users usually lack in their PATH.
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     if !std::env::split_paths(&path).any(|directory| directory == Path::new("/usr/sbin")) {
         path.push(":/usr/sbin:/sbin");
@@ -28,19 +29,21 @@ pub fn inside(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Runs a program; answers what it wrote to its standard output.
+/// Runs a command and returns its stdout.
 pub fn run(command: &mut Command) -> Result<String, Error> {
     run_with_input(command, "")
 }
 
-/// Runs a program that reads `input`; answers what it wrote to its standard output.
+/// Runs a command with `input` on stdin and returns its stdout.
 pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, Error> {
     let input = input.to_owned();
     finish(command, input, |child| child.wait().map(Ok))
 }
 
-/// Runs a program for as long as `stop` has no reason against it. Then it ends with all that it started. It has a process
-/// group of its own: Ctrl-C on the terminal reaches only whoever runs it.
+/// Runs a command until it exits or `stop` returns a reason, in which case its whole process tree
+/// is killed.
+///
+/// The command gets its own process group, so Ctrl-C on the terminal reaches only the caller.
 pub fn run_while(
     command: &mut Command,
     mut stop: impl FnMut() -> Option<String>,
@@ -61,7 +64,8 @@ pub fn run_while(
     })
 }
 
-/// `wait` answers how the program ended, or why it was stopped.
+/// Runs a command and captures its output. `wait` returns the exit status, or the reason why the
+/// command was stopped.
 fn finish(
     command: &mut Command,
     input: String,
@@ -78,10 +82,11 @@ fn finish(
         .stderr(Stdio::piped())
         .spawn()
         .map_err(cannot_start)?;
-    // On threads of their own, so that no pipe fills up while another one is waited for.
+    // Serve each pipe on its own thread, so that a full pipe cannot deadlock the child.
     let pipe = child.stdin.take();
     std::thread::spawn(move || {
-        // A program that ended early closes the pipe; its own message says why.
+        // Ignore write errors. A child that exits early closes the pipe and reports the cause
+        // itself.
         pipe.map(|mut pipe| pipe.write_all(input.as_bytes()))
     });
     let [output, errors] = [
@@ -114,13 +119,13 @@ fn finish(
 fn read_all(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut octets = Vec::new();
-        // What was read before an error is still worth showing.
+        // Keep the partial output if the read fails.
         let _ = from.read_to_end(&mut octets);
         String::from_utf8_lossy(&octets).into_owned()
     })
 }
 
-/// The program's file on the search path, or in the places of system programs.
+/// Looks up an executable in `PATH`, then in the standard system directories.
 pub fn find(program: &str) -> Option<PathBuf> {
     const SYSTEM: [&str; 6] = [
         "/usr/local/go/bin",
@@ -137,7 +142,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// The last lines of a text.
+/// Returns the last `lines` lines of `text`.
 pub fn tail(text: &str, lines: usize) -> String {
     let all: Vec<&str> = text.trim_end().lines().collect();
     all.get(all.len().saturating_sub(lines)..)
@@ -145,12 +150,12 @@ pub fn tail(text: &str, lines: usize) -> String {
         .join("\n")
 }
 
-/// The last lines of a file, empty when it cannot be read.
+/// Returns the last lines of a file, or an empty string if the file cannot be read.
 pub fn tail_of(file: &Path, lines: usize) -> String {
     tail(&std::fs::read_to_string(file).unwrap_or_default(), lines)
 }
 
-/// The command as one would type it.
+/// Formats a command as a space-separated command line.
 pub fn shown(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let words: Vec<_> = words.map(OsStr::to_string_lossy).collect();
@@ -181,7 +186,8 @@ mod tests {
     #[test]
     fn a_program_that_is_stopped_ends_with_all_that_it_started() {
         let begun = Instant::now();
-        // The readers end only when the sleeper, which holds the output too, is gone.
+        // The background `sleep` inherits the output pipes, so the reader threads finish only if it
+        // is killed too.
         let late = || (begun.elapsed() > Duration::from_millis(50)).then(|| "late".to_owned());
         let error = run_while(&mut shell("sleep 600 & wait"), late).expect_err("too long");
         assert!(error.to_string().contains("late"), "{error}");

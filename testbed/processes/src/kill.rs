@@ -5,10 +5,10 @@ use nix::unistd::Pid;
 
 use crate::stat::{Stat, with_descendants};
 
-/// Kills a process and all that it started, directly or not.
+/// Kills a process and all its descendants.
 pub fn kill_tree(pid: u32) {
     for pid in with_descendants(&[pid], &Stat::all()) {
-        // One that has ended needs no signal.
+        // Ignore errors, because the process may have exited already.
         let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
     }
 }

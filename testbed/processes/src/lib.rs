@@ -1,5 +1,7 @@
-//! Programs that the lab, the tests and the development tools run: to their end ([`run`]), or in the background
-//! ([`Daemon`], [`ProcessRecord`]). Errors say what was run and what it said.
+//! Process helpers for the lab, the tests and the development tools.
+//!
+//! Commands run either to completion ([`run`]) or in the background ([`Daemon`],
+//! [`ProcessRecord`]). Errors include the command line and its output.
 
 mod command;
 mod kill;
@@ -16,7 +18,7 @@ pub use memory::copies_in_memory;
 pub use process::{Daemon, ProcessRecord, kill_all, spawn};
 pub use stat::{Stat, with_descendants};
 
-/// Why a program did not do what it should.
+/// An error from starting, running or stopping a process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot start `{command}`: {source}")]
@@ -27,10 +29,10 @@ pub enum Error {
     #[error("`{command}` failed: {message}")]
     Failed {
         command: String,
-        /// The end of what it wrote to standard error.
+        /// The exit status and the last lines of stderr, or of stdout if stderr is empty.
         message: String,
     },
-    /// It was ended before it had done its work.
+    /// The command was killed before it finished.
     #[error("`{command}` was stopped: {reason}")]
     Stopped { command: String, reason: String },
     #[error("process {pid} still runs after {} s", after.as_secs())]

@@ -1,7 +1,7 @@
-//! Programs that run in the background.
+//! Management of background processes.
 //!
-//! A process id alone may have been given to another process meanwhile; id and start time together name one process, so
-//! nothing is ever signalled that was not started here.
+//! PIDs can be reused, so a process is identified by its PID and start time. This prevents
+//! signalling an unrelated process.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -20,14 +20,14 @@ use crate::Error;
 use crate::command::{shown, tail_of};
 use crate::stat::Stat;
 
-/// How often the end of a process is looked for.
+/// Interval for polling whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a [`Daemon`] may take to end when it is asked to.
+/// Time that a [`Daemon`] has to exit after SIGTERM before it is killed.
 const GOODBYE: Duration = Duration::from_secs(4);
-/// Lines of a daemon's log that [`Daemon::said`] answers.
+/// Number of log lines that [`Daemon::log_tail`] returns.
 const LINES: usize = 20;
 
-/// Starts a program in the background, with both outputs added to a file.
+/// Starts a command in the background and appends its stdout and stderr to `log`.
 pub fn spawn(command: &mut Command, log: &Path) -> Result<Child, Error> {
     let unusable = |source| Error::Log {
         path: log.to_owned(),
@@ -48,18 +48,18 @@ pub fn spawn(command: &mut Command, log: &Path) -> Result<Child, Error> {
         })
 }
 
-/// One process, told apart from a later one with the same id by its start time.
+/// A process, identified by PID and start time to guard against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessRecord {
     pub pid: i32,
-    /// Start time in clock ticks since the machine started (field 22 of `/proc/PID/stat`).
+    /// Start time in clock ticks since boot (field 22 of `/proc/PID/stat`).
     pub start_time: u64,
 }
 
 impl ProcessRecord {
-    /// Starts a program in the background, in a session of its own, so that it outlives this one.
+    /// Starts a command in a new session, so that it outlives the calling process.
     pub fn start(command: &Command, log: &Path) -> Result<Self, Error> {
-        // `setsid` replaces itself, so the id stays the same.
+        // `setsid` execs the command, so the PID stays the same.
         let mut detached = Command::new("setsid");
         detached
             .arg(command.get_program())
@@ -75,20 +75,20 @@ impl ProcessRecord {
         Ok(Self::of(pid).unwrap_or(Self { pid, start_time: 0 }))
     }
 
-    /// The process that has this id now.
+    /// Returns the record of the process that currently has this PID.
     pub fn of(pid: i32) -> Option<Self> {
         let start_time = Stat::read(pid.cast_unsigned())?.start_time;
         Some(Self { pid, start_time })
     }
 
-    /// Whether the process runs (a zombie does not).
+    /// Returns whether the process is running. A zombie counts as dead.
     pub fn is_alive(&self) -> bool {
         let _ = waitpid(Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
         Stat::read(self.pid.cast_unsigned())
             .is_some_and(|stat| stat.start_time == self.start_time && !stat.is_dead())
     }
 
-    /// Sends a signal, if it is still this process.
+    /// Sends a signal, unless the process has exited or its PID was reused.
     pub fn signal(&self, signal: Signal) -> Result<(), Error> {
         if !self.is_alive() {
             return Ok(());
@@ -103,7 +103,7 @@ impl ProcessRecord {
         }
     }
 
-    /// Waits until the process is gone.
+    /// Waits up to `timeout` for the process to exit.
     pub fn wait_gone(&self, limit: Duration) -> Result<(), Error> {
         let start = Instant::now();
         while self.is_alive() {
@@ -119,7 +119,7 @@ impl ProcessRecord {
     }
 }
 
-/// Kills all of these processes and waits until none is left.
+/// Kills the given processes and waits for them to exit.
 pub fn kill_all(pids: &[i32], limit: Duration) -> Result<(), Error> {
     let records: Vec<ProcessRecord> = pids
         .iter()
@@ -133,8 +133,10 @@ pub fn kill_all(pids: &[i32], limit: Duration) -> Result<(), Error> {
         .try_for_each(|record| record.wait_gone(limit))
 }
 
-/// A program that runs until this is dropped. It has a process group of its own: Ctrl-C on the terminal reaches only its owner,
-/// which ends what it started in the right order.
+/// A background process that is terminated on drop.
+///
+/// It has its own process group, so Ctrl-C reaches only the parent, which can then stop its
+/// children in the right order.
 #[derive(Debug)]
 pub struct Daemon {
     child: Child,
@@ -142,7 +144,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts it; what it says goes to the file `log`.
+    /// Starts the process and appends its output to `log`.
     pub fn start(command: &mut Command, log: &Path) -> Result<Self, Error> {
         Ok(Self {
             child: spawn(command.process_group(0), log)?,
@@ -154,12 +156,12 @@ impl Daemon {
         self.child.id()
     }
 
-    /// The end of what it said.
+    /// Returns the last lines of the process's log.
     pub fn said(&self) -> String {
         tail_of(&self.log, LINES)
     }
 
-    /// Whether it has ended by itself.
+    /// Returns whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }

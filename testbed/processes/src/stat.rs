@@ -1,9 +1,9 @@
-//! What the kernel says of processes in `/proc/PID/stat` (proc(5)).
+//! Parser for `/proc/PID/stat` (proc(5)).
 
 use std::fs;
 use std::time::Duration;
 
-/// The unit of times, the same on every Linux (USER_HZ).
+/// Duration of a clock tick (1/USER_HZ), which is the same on every Linux system.
 const TICK_MILLISECONDS: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -11,15 +11,15 @@ pub struct Stat {
     pub id: u32,
     pub state: char,
     pub parent: u32,
-    /// Processor time, in user mode and in the kernel, with that of children that have ended.
+    /// User and system CPU time, including that of exited children.
     pub processor: Duration,
     pub threads: u32,
-    /// In clock ticks since the machine started.
+    /// Start time in clock ticks since boot.
     pub start_time: u64,
 }
 
 impl Stat {
-    /// Of all processes of this machine.
+    /// Reads the stat entries of all processes.
     pub fn all() -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten();
         entries
@@ -31,7 +31,8 @@ impl Stat {
         Self::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
     }
 
-    /// The program's name, field 2, stands in parentheses and may itself hold spaces and parentheses.
+    /// Parses a `/proc/PID/stat` line. The command name (field 2) is in parentheses and may itself
+    /// contain spaces and parentheses.
     pub fn parse(text: &str) -> Option<Self> {
         let (id, _) = text.split_once(' ')?;
         let (_, rest) = text.rsplit_once(')')?;
@@ -47,13 +48,14 @@ impl Stat {
         })
     }
 
-    /// Whether nothing of it is left. The first thread may have ended while others still hold the process's sockets.
+    /// Returns whether all threads have exited. The main thread can be a zombie while other threads
+    /// still hold the process's sockets.
     pub(crate) fn is_dead(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
     }
 }
 
-/// These ids, and those of the `processes` that they started, directly or not; parents first.
+/// Returns `ids` and the PIDs of all their descendants in `processes`, parents first.
 pub fn with_descendants(ids: &[u32], processes: &[Stat]) -> Vec<u32> {
     let mut found = ids.to_vec();
     let mut next = 0;

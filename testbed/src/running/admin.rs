@@ -1,4 +1,4 @@
-//! Talks to the key servers' admin API from inside the lab's core.
+//! Client for the key servers' admin API that connects from the core router's namespace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use super::namespace;
 use super::state::{Lab, Node};
 use super::wait::{self, Look};
 
-/// How long one request may take unless told otherwise.
+/// Default timeout of an admin request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long a request waits for a primary while one is being elected.
+/// Time that a request waits for a primary to be elected.
 const ELECTION_LIMIT: Duration = Duration::from_secs(20);
 
-/// How long a question about a key server's state may take.
+/// Timeout of a status request.
 const STATUS_LIMIT: Duration = Duration::from_secs(2);
 
-/// Files of the administrator's certificate.
+/// Returns the paths of the administrator's TLS credentials.
 pub fn credentials(lab: &LabName) -> TlsFiles {
     files(lab, "admin")
 }
 
-/// Files of a certificate with which one may read and change nothing.
+/// Returns the paths of the read-only client's TLS credentials.
 pub fn reader_credentials(lab: &LabName) -> TlsFiles {
     files(lab, "reader")
 }
@@ -42,7 +42,7 @@ fn files(lab: &LabName, name: &str) -> TlsFiles {
     }
 }
 
-/// An administrator of one lab.
+/// Blocking admin API client for a lab's key servers.
 pub struct Admin {
     core: String,
     tls: Arc<rustls::ClientConfig>,
@@ -61,8 +61,9 @@ impl Admin {
         })
     }
 
-    /// Runs one request against these key servers, which the client tries in this order.
-    /// Errors: [`LabError::Admin`] with the whole chain of causes.
+    /// Sends one request, trying `key_servers` in order.
+    ///
+    /// Fails with [`LabError::Admin`], which includes the full error chain.
     pub fn call<T: Send>(
         &self,
         key_servers: &[&Node],
@@ -77,7 +78,7 @@ impl Admin {
             })
     }
 
-    /// As [`Admin::call`], and leaves the client's own error to the caller.
+    /// Like [`Admin::call`], but returns the client's error unconverted in the inner result.
     pub fn attempt<T: Send>(
         &self,
         key_servers: &[&Node],
@@ -99,17 +100,17 @@ impl Admin {
         })
     }
 
-    /// State of one key server, as it tells it itself.
-    /// Errors: [`LabError::Admin`] when it does not answer.
+    /// Queries one key server for its status. Fails with [`LabError::Admin`] if the server does not
+    /// respond.
     pub fn status(&self, key_server: &Node) -> Result<ServerStatus, LabError> {
         self.call(&[key_server], STATUS_LIMIT, async |client| {
             client.status().await
         })
     }
 
-    /// Runs one request for a group against its key servers, the primary found by the client.
-    /// While there is none the request, which then did nothing, is made again.
-    /// Errors: [`LabError::Admin`], or [`LabError::Usage`] when the lab has no such group.
+    /// Sends one request to the primary key server of a group, retrying while there is no primary.
+    ///
+    /// Fails with [`LabError::Admin`], or with [`LabError::Usage`] if the lab has no such group.
     pub fn group_call<T, W>(&self, lab: &Lab, group: &str, request: W) -> Result<T, LabError>
     where
         T: Send,
@@ -145,7 +146,7 @@ impl Admin {
     }
 }
 
-/// Whether the request reached no key server that could do it.
+/// Returns whether the request certainly had no effect and can be retried.
 fn did_nothing(error: &ClientError) -> bool {
     match error {
         ClientError::Connect { .. } | ClientError::Tls { .. } => true,

@@ -1,7 +1,8 @@
-//! Gives changed resources to a lab that is up.
+//! Applies changed resources to a running lab.
 //!
-//! Policies go to the key servers, which tell the members. What a member itself is told is in its configuration, so one whose
-//! file changes is started again. Members may be added; else nodes, their credentials and the network stay as they are.
+//! Policies are pushed to the key servers, which distribute them to the members. A member whose own
+//! configuration file changes is restarted. Members can be added, but existing nodes, their
+//! credentials and the network cannot change.
 
 use std::fs;
 use std::path::PathBuf;
@@ -23,11 +24,13 @@ use super::state::{Lab, Node, write_private};
 use super::up::{push_policy, start_multicast_router};
 use super::wait::{self, Look};
 
-/// How long members may take until they have a new policy, or serve again.
+/// Time allowed for members to receive a new policy or to become ready after a restart.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Applies the resources in `files`, and waits until every member follows them.
-/// Errors: Before anything changes: a wrong file, or one that needs another lab. Later: the step that failed.
+/// Applies the resources in `files` and waits until every member has the new policy.
+///
+/// Fails without changing anything if a file is invalid or requires recreating the lab. Later
+/// errors identify the step that failed.
 pub fn apply(
     lab: &mut Lab,
     files: &[PathBuf],
@@ -54,7 +57,8 @@ pub fn apply(
         let wanted = provisioner.member_configuration(planned)?;
         let present = fs::read_to_string(&node.configuration)
             .map_err(LabError::file("read", &node.configuration))?;
-        // One that an earlier release wrote may say the same in other words.
+        // Compare the parsed configurations, because an earlier release may have serialized the
+        // same settings differently.
         let present = serde_saphyr::from_str::<MemberConfig>(&present).ok();
         if present.as_ref() != Some(&wanted) {
             same_credentials(node, present.as_ref(), &wanted)?;
@@ -114,7 +118,8 @@ pub fn apply(
     Ok(())
 }
 
-/// Whether a member has these revisions of its groups. One that no key server admits is not waited for.
+/// Returns whether a member has the given policy revisions. Groups that the member is not
+/// registered with are ignored.
 fn follows(node: &Node, revisions: &[(u32, u64)]) -> bool {
     let Ok(status) = control::status(node) else {
         return false;
@@ -129,7 +134,7 @@ fn follows(node: &Node, revisions: &[(u32, u64)]) -> bool {
     })
 }
 
-/// Refuses what would need other key servers, fewer members, or other cables.
+/// Rejects a plan that changes the key servers, groups or network links, or that removes members.
 fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     let other = |what: String| {
         Err(LabError::Usage(format!(
@@ -143,7 +148,8 @@ fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
     let planned: Vec<_> = key_servers.chain(members).collect();
     for (name, _, priority) in &planned {
-        // Key servers have a priority. A member may be added to the core.
+        // Only members attached directly to the core router can be added. A non-zero priority
+        // identifies a key server.
         if lab.node(name).is_err() && (*priority > 0 || !plan.in_front_of(name).is_empty()) {
             return other(format!("{name} is new"));
         }
@@ -168,7 +174,8 @@ fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Refuses another way to prove who a member is: its credentials were made when the lab was.
+/// Rejects a change to a member's identity or authentication method, because credentials are
+/// provisioned only when the lab is created.
 fn same_credentials(
     node: &Node,
     present: Option<&MemberConfig>,

@@ -1,4 +1,4 @@
-//! What a lab asks of `ip` and `nft`.
+//! Wrappers for the `ip` and `nft` commands.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use processes::{inside, run_with_input};
 
 use super::error::LabError;
 
-/// Gives `ip -batch` all lines at once, in a namespace when one is named.
+/// Runs `lines` in a single `ip -batch` invocation, optionally in a network namespace.
 pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), LabError> {
     let mut command = Command::new("ip");
     if let Some(namespace) = namespace {
@@ -16,7 +16,7 @@ pub(crate) fn ip_batch(namespace: Option<&str>, lines: &[String]) -> Result<(), 
     Ok(())
 }
 
-/// Gives `nft` a script inside a namespace.
+/// Runs an `nft` script in a network namespace.
 pub(crate) fn nft(namespace: &str, script: &str) -> Result<(), LabError> {
     run_with_input(inside(namespace, "nft").args(["-f", "-"]), script)?;
     Ok(())

@@ -1,17 +1,17 @@
-//! Asks a member by its control socket: HTTP/1.1 with JSON over a unix socket.
+//! Client for a member's control socket: HTTP with JSON over a Unix socket.
 
 use super::error::LabError;
 use super::state::Node;
 
-/// An answer of a member.
+/// An HTTP response from a member's control socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
     pub body: String,
 }
 
-/// Sends one request to a member.
-/// Errors: [`LabError::Control`] when the socket is not there or the answer is no HTTP.
+/// Sends one request to a member. Fails with [`LabError::Control`] if the socket is missing or the
+/// response is not HTTP.
 pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError> {
     let failed = |message: String| LabError::Control {
         node: node.name.clone(),
@@ -29,8 +29,8 @@ pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError
         .map_err(|error| failed(format!("no answer on {}: {error}", socket.display())))
 }
 
-/// The member's state as it tells it.
-/// Errors: [`LabError::Control`] when there is no answer, or one that is no JSON.
+/// Fetches a member's status. Fails with [`LabError::Control`] if there is no response or the body
+/// is not JSON.
 pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
     let answer = request(node, "GET", "/v1/status")?;
     serde_json::from_str(&answer.body).map_err(|error| LabError::Control {
@@ -39,7 +39,8 @@ pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
     })
 }
 
-/// Whether the member has keys, its receive path and its firewall rules.
+/// Checks that the member is ready: it has keys, a receive path and firewall rules. The error is
+/// the reason why it is not.
 pub fn ready(node: &Node) -> Result<(), String> {
     match request(node, "GET", "/readyz") {
         Ok(answer) if answer.status == 200 => Ok(()),

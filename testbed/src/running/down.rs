@@ -1,4 +1,4 @@
-//! Ends a lab and removes everything it made, found by its name alone.
+//! Tears down a lab. All its resources are found by the lab's name alone.
 
 use std::fs;
 use std::path::Path;
@@ -9,13 +9,14 @@ use super::name::{LabName, STATE_ROOT};
 use super::namespace;
 use super::state::Lab;
 
-/// How long killed processes may take to disappear.
+/// Time allowed for killed processes to exit.
 const END_LIMIT: Duration = Duration::from_secs(10);
 
-/// Rounds of looking for processes, for those started while others were killed.
+/// Maximum number of cleanup passes. Repeating catches processes that were spawned during the
+/// previous pass.
 const ROUNDS: usize = 10;
 
-/// Names of all labs of which anything is left.
+/// Returns the names of all labs that still have a state directory or a network namespace.
 pub fn remaining() -> Vec<LabName> {
     let mut names = Lab::names();
     names.extend(namespace::labs());
@@ -24,8 +25,8 @@ pub fn remaining() -> Vec<LabName> {
     names
 }
 
-/// Kills the lab's processes, deletes its namespaces (and with them devices, rules and routes)
-/// and its directory. A lab that is not up, or only in part, is no error.
+/// Kills the lab's processes and deletes its directory and network namespaces, including their
+/// devices, rules and routes. Succeeds even if the lab is missing or incomplete.
 ///
 /// Returns whether there was anything to remove.
 pub fn down(name: &LabName) -> Result<bool, LabError> {
@@ -38,7 +39,7 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
             record.wait_gone(END_LIMIT)?;
         }
     }
-    // A command that `up` had started and left behind may add namespaces while others are removed.
+    // Repeat the removal, because an orphaned command from `up` may still be creating namespaces.
     let mut found = namespaces;
     for _ in 0..ROUNDS {
         if found.is_empty() {
@@ -48,7 +49,7 @@ pub fn down(name: &LabName) -> Result<bool, LabError> {
         found = namespace::list(name);
     }
     remove_directory(&name.directory())?;
-    // Other labs may live beside this one.
+    // Ignore errors, because the state root may still contain other labs.
     let _ = fs::remove_dir(STATE_ROOT);
     Ok(existed)
 }

@@ -1,4 +1,4 @@
-//! Ctrl-C in the midst of work that has to be cleaned up after.
+//! Deferred signal handling, so that an interrupted operation can clean up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,7 +9,8 @@ use super::error::LabError;
 
 static REQUESTED: AtomicBool = AtomicBool::new(false);
 
-/// From now on Ctrl-C, SIGTERM and a closed terminal do not end this process: `check` fails after them.
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP. These signals then make `check` fail instead
+/// of terminating the process.
 pub fn defer() -> Result<(), LabError> {
     for kind in [
         SignalKind::interrupt(),

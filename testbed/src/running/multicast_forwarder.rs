@@ -1,7 +1,8 @@
-//! Forwards multicast between the core's interfaces where the kernel has no multicast routing (`CONFIG_IP_MROUTE`).
+//! User-space multicast forwarding on the core router, for kernels without `CONFIG_IP_MROUTE`.
 //!
-//! Every frame with a multicast destination is read with its offload header, gets a lower hop limit, and leaves by all other
-//! interfaces: what [`super::multicast_router`] has the kernel do elsewhere.
+//! Each multicast frame is read with its `virtio_net_hdr`, has its hop limit decremented, and is
+//! flooded to all other interfaces. This matches the kernel forwarding that
+//! [`super::multicast_router`] configures.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -16,13 +17,14 @@ use super::error::LabError;
 use super::packet_socket::{self, LARGEST_FRAME, OUTGOING};
 use super::socket_option;
 
-/// Octets of the offload header, and of the Ethernet header after it.
+/// Length of the `virtio_net_hdr` that precedes the Ethernet header.
 const OFFLOAD: usize = 10;
 const ETHERNET: usize = 14;
-/// Packets wait here while this process waits for its turn on a busy machine.
+/// Size of the socket receive buffer, which absorbs scheduling delays on a busy machine.
 const RECEIVE_BUFFER_OCTETS: i32 = 32 << 20;
 
-/// Forwards between the interfaces with these indices until the process ends. The file `ready` is created once it does.
+/// Forwards multicast between the given interface indices until the process exits. Creates the file
+/// `ready` once forwarding starts.
 pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
     let socket = open().map_err(LabError::system("forward multicast packets"))?;
     let addresses: Vec<(usize, LinkAddr)> = interfaces
@@ -40,7 +42,8 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
             .map_err(LabError::system("wait for multicast packets"))?;
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer) {
             Ok(received) => received,
-            // An interface went away, or a packet whose offload cannot be described.
+            // Skip the packet if its interface went down, or if `virtio_net_hdr` cannot represent
+            // its GSO type.
             Err(Errno::EAGAIN | Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::system("read a multicast packet")(error)),
         };
@@ -55,7 +58,7 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
         }
         for (interface, address) in &addresses {
             if *interface != from.ifindex() {
-                // A router drops what an interface does not take.
+                // Drop the packet if sending fails, as a router would.
                 let _ = sendto(socket.as_raw_fd(), frame, address, MsgFlags::empty());
             }
         }
@@ -64,7 +67,8 @@ pub(super) fn run(interfaces: &[u16], ready: &Path) -> Result<(), LabError> {
 
 fn open() -> io::Result<Socket> {
     let socket = packet_socket::open(RECEIVE_BUFFER_OCTETS)?;
-    // Only frames whose destination has the group bit: unicast is many times more.
+    // Accept only frames with the group bit in the destination MAC, to skip the far more numerous
+    // unicast frames.
     let code = |code: u32| u16::try_from(code).unwrap_or_default();
     socket.attach_filter(&[
         SockFilter::new(code(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS), 0, 0, 0),
@@ -75,7 +79,8 @@ fn open() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Takes one hop off a frame that a multicast router forwards; false when it does not forward it.
+/// Decrements the TTL or hop limit of a routable multicast frame. Returns false if the frame must
+/// not be forwarded.
 fn take_hop(frame: &mut [u8]) -> bool {
     let Some((head, packet)) = frame.split_at_mut_checked(OFFLOAD + ETHERNET) else {
         return false;
@@ -89,13 +94,14 @@ fn take_hop(frame: &mut [u8]) -> bool {
 
 fn take_hop_ipv4(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<20>()?;
-    // 224.0.0.0/24 stays on its link (RFC 5771 §4).
+    // 224.0.0.0/24 is link-local and is never forwarded (RFC 5771 §4).
     let routed = matches!(header[16], 224..=239) && header[16..19] != [224, 0, 0];
     if !routed || header[8] <= 1 {
         return None;
     }
     header[8] -= 1;
-    // RFC 1624: one less in the upper octet of a word is one more there in the sum of complements.
+    // Update the checksum incrementally (RFC 1624). The TTL is the high byte of its word, so the
+    // checksum increases by 0x0100.
     let sum = u32::from(u16::from_be_bytes([header[10], header[11]])) + 0x0100;
     let sum = u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap_or(u16::MAX);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
@@ -104,7 +110,7 @@ fn take_hop_ipv4(packet: &mut [u8]) -> Option<()> {
 
 fn take_hop_ipv6(packet: &mut [u8]) -> Option<()> {
     let header = packet.first_chunk_mut::<40>()?;
-    // Scopes up to 2 stay on their link (RFC 4291 §2.7).
+    // Multicast scopes up to 2 (link-local) are never forwarded (RFC 4291 §2.7).
     let routed = header[24] == 0xff && header[25] & 0x0f > 2;
     if !routed || header[7] <= 1 {
         return None;
@@ -124,7 +130,7 @@ mod tests {
         frame
     }
 
-    /// An IPv4 header with a good checksum (RFC 1071).
+    /// Builds an IPv4 header with a valid checksum (RFC 1071).
     fn ipv4(hops: u8, group: [u8; 4]) -> Vec<u8> {
         let mut header = vec![
             0x45, 0, 0, 20, 7, 7, 0, 0, hops, 17, 0, 0, 10, 0, 0, 1, group[0], group[1], group[2],

@@ -1,10 +1,10 @@
-//! A small static multicast router for the lab's core.
+//! A minimal multicast routing daemon for the lab's core router.
 //!
-//! The kernel forwards multicast only when a process owns its routing table. This one answers
-//! each "no route" report of the kernel with a route from where the packet came to everywhere
-//! else: any source, any group, IPv4 and IPv6. It decides nothing per packet.
+//! The kernel forwards multicast only while a process owns the multicast routing table. For each
+//! cache-miss upcall, this daemon adds a route from the ingress interface to all other interfaces,
+//! for any IPv4 or IPv6 source and group. It does not handle individual packets.
 //!
-//! The byte layouts are those of Linux `mroute.h` and `mroute6.h`.
+//! The struct layouts follow Linux's `mroute.h` and `mroute6.h`.
 
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -16,24 +16,25 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::error::LabError;
 use super::{multicast_forwarder, socket_option};
 
-/// Most interfaces that the kernel's multicast routing tables hold (`MAXVIFS`, `MAXMIFS`).
+/// Maximum number of interfaces in the kernel's multicast routing tables (`MAXVIFS`, `MAXMIFS`).
 pub const MAXIMUM_INTERFACES: usize = 32;
 
-/// Initialises the routing table, for both families.
+/// Socket option that enables multicast routing. IPv6 uses the same value.
 const INIT: i32 = 200;
-/// Adds an interface, for both families.
+/// Socket option that adds a multicast interface. IPv6 uses the same value.
 const ADD_INTERFACE: i32 = 202;
-/// Adds a forwarding entry, for both families.
+/// Socket option that adds a forwarding cache entry. IPv6 uses the same value.
 const ADD_ENTRY: i32 = 204;
-/// `VIFF_USE_IFINDEX`: the interface is named by its index.
+/// Flag that identifies the interface by its index.
 const USE_INTERFACE_INDEX: u8 = 8;
-/// The kernel asks for a route (`IGMPMSG_NOCACHE`, `MRT6MSG_NOCACHE`).
+/// Upcall type for a missing multicast route (`IGMPMSG_NOCACHE`, `MRT6MSG_NOCACHE`).
 const NO_ROUTE: u8 = 1;
 
-/// Routes multicast between these interfaces of the current namespace until the process ends.
+/// Routes multicast between `interfaces` in the current network namespace until the process exits.
 ///
-/// The file `ready` is created once both families are set up.
-/// Fails when somebody else owns multicast routing here. Where the kernel has none, this process forwards by itself.
+/// Creates the file `ready` once IPv4 and IPv6 are set up. Fails if another process owns the
+/// multicast routing table. Falls back to user-space forwarding if the kernel lacks multicast
+/// routing.
 pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
     if interfaces.len() > MAXIMUM_INTERFACES {
         return Err(LabError::Environment(format!(
@@ -98,19 +99,19 @@ impl Family {
         Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)))
     }
 
-    /// `struct vifctl` or `struct mif6ctl`.
+    /// Encodes a `struct vifctl` (IPv4) or `struct mif6ctl` (IPv6).
     fn interface(self, number: u16, index: u16) -> Vec<u8> {
         let mut value = Vec::with_capacity(16);
         value.extend(number.to_ne_bytes());
         match self {
             Self::Ipv4 => {
-                value.extend([USE_INTERFACE_INDEX, 1]); // flags, least TTL
+                value.extend([USE_INTERFACE_INDEX, 1]); // flags, TTL threshold
                 value.extend([0; 4]); // rate limit
                 value.extend(i32::from(index).to_ne_bytes());
-                value.extend([0; 4]); // no tunnel
+                value.extend([0; 4]); // tunnel address: unused
             }
             Self::Ipv6 => {
-                value.extend([0, 1]); // flags, least hop limit
+                value.extend([0, 1]); // flags, hop limit threshold
                 value.extend(index.to_ne_bytes());
                 value.extend([0; 2]); // padding
                 value.extend([0; 4]); // rate limit
@@ -119,7 +120,8 @@ impl Family {
         value
     }
 
-    /// `struct mfcctl` or `struct mf6cctl`: from the report's interface to all others.
+    /// Encodes a `struct mfcctl` (IPv4) or `struct mf6cctl` (IPv6) that forwards from the upcall's
+    /// interface to all other interfaces.
     fn entry(self, report: &Report, interfaces: u8) -> Vec<u8> {
         let mut value = Vec::with_capacity(92);
         match self {
@@ -128,7 +130,8 @@ impl Family {
                 value.extend(&report.group);
                 value.extend(report.interface.to_ne_bytes());
                 value.extend((0..32_u16).map(|number| {
-                    // 255 keeps the packet off this interface, 1 lets any TTL above 1 pass.
+                    // Per-interface TTL threshold: 255 disables forwarding, and 1 forwards packets
+                    // with a TTL above 1.
                     if number < u16::from(interfaces) && number != report.interface {
                         1
                     } else {
@@ -146,7 +149,7 @@ impl Family {
                     );
                     value.extend([0; 6]); // port and flow label
                     value.extend(address);
-                    value.extend([0; 4]); // scope
+                    value.extend([0; 4]); // scope ID
                 }
                 value.extend(report.interface.to_ne_bytes());
                 value.extend([0; 2]); // padding
@@ -164,7 +167,7 @@ impl Family {
     }
 }
 
-/// What the kernel says about a packet it has no route for.
+/// A kernel upcall about a multicast packet that has no route.
 #[derive(Debug, PartialEq, Eq)]
 struct Report {
     interface: u16,
@@ -173,12 +176,13 @@ struct Report {
 }
 
 impl Report {
-    /// Reads `struct igmpmsg` or `struct mrt6msg`; anything else on the socket is `None`.
+    /// Parses a `struct igmpmsg` or `struct mrt6msg`. Returns `None` for any other message.
     fn parse(family: Family, message: &[u8]) -> Option<Self> {
         match family {
             Family::Ipv4 => {
                 let kind = *message.get(8)?;
-                // A real IGMP packet has its IP protocol number here.
+                // This byte is zero in an upcall, but holds the IP protocol number in a real IGMP
+                // packet.
                 let must_be_zero = *message.get(9)?;
                 let interface = u16::from_le_bytes([*message.get(10)?, *message.get(11)?]);
                 (kind == NO_ROUTE && must_be_zero == 0).then_some(Self {

@@ -1,4 +1,5 @@
-//! Network namespaces by name: create, list, enter, delete, and find what runs inside.
+//! Named network namespaces: creating, listing, entering and deleting them, and finding their
+//! processes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +14,7 @@ use super::command::ip_batch;
 use super::error::LabError;
 use super::name::{LabName, NAMESPACE_ROOT};
 
-/// Creates all of these namespaces, in one call of `ip`.
+/// Creates the given network namespaces with a single `ip` invocation.
 pub fn create(namespaces: &[String]) -> Result<(), LabError> {
     let lines: Vec<String> = namespaces
         .iter()
@@ -22,7 +23,7 @@ pub fn create(namespaces: &[String]) -> Result<(), LabError> {
     ip_batch(None, &lines)
 }
 
-/// Deletes one namespace; one that does not exist is no error.
+/// Deletes a network namespace. Succeeds if it does not exist.
 pub fn delete(namespace: &str) -> Result<(), LabError> {
     if !path(namespace).exists() {
         return Ok(());
@@ -33,14 +34,14 @@ pub fn delete(namespace: &str) -> Result<(), LabError> {
     }
 }
 
-/// The names of all namespaces of one lab that exist now, sorted.
+/// Returns the sorted names of a lab's existing network namespaces.
 pub fn list(lab: &LabName) -> Vec<String> {
     let mut found: Vec<String> = all().filter(|name| lab.owns_namespace(name)).collect();
     found.sort();
     found
 }
 
-/// The labs that have a namespace now, sorted.
+/// Returns the sorted names of all labs that have a network namespace.
 pub fn labs() -> Vec<LabName> {
     let mut found: Vec<LabName> = all()
         .filter_map(|name| LabName::of_namespace(&name))
@@ -61,10 +62,10 @@ fn path(namespace: &str) -> PathBuf {
     Path::new(NAMESPACE_ROOT).join(namespace)
 }
 
-/// Moves the calling thread into a namespace, for the rest of its life.
+/// Permanently moves the calling thread into a network namespace.
 ///
-/// Only for threads that were made for this; sockets that the thread opens from now on belong to
-/// the namespace, also after the thread is gone.
+/// Call this only on a dedicated thread. Sockets that the thread opens afterwards stay in the
+/// namespace even after the thread exits.
 pub fn enter(namespace: &str) -> Result<(), LabError> {
     let path = path(namespace);
     let file = File::open(&path).map_err(LabError::file("open", &path))?;
@@ -88,7 +89,7 @@ where
     })
 }
 
-/// The kernel's indices of these interfaces of a namespace, in the same order.
+/// Resolves interface names to kernel indices in a network namespace, preserving their order.
 pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>, LabError> {
     inside(namespace, || {
         let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
@@ -101,9 +102,9 @@ pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>
     })
 }
 
-/// Ids of all processes whose main thread is in one of these namespaces.
+/// Returns the PIDs of all processes whose main thread is in one of `namespaces`.
 ///
-/// A namespace of a lab is made by the lab and nothing of anybody else runs in it.
+/// The lab creates its own namespaces, so they contain no unrelated processes.
 pub fn processes(namespaces: &[String]) -> Vec<i32> {
     let inodes: Vec<u64> = namespaces
         .iter()

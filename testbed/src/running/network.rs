@@ -1,4 +1,4 @@
-//! The lab's network: one routed network per node, joined by a core that forwards.
+//! The lab's network: one subnet per node, connected by a core router.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -9,13 +9,14 @@ use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
 
-/// The interface of every node towards the core.
+/// Name of each node's interface to the core router.
 pub const NODE_INTERFACE: &str = "eth0";
 
-/// The nftables table in the core that cuts links.
+/// Name of the nftables table that implements network partitions on the core router.
 const PARTITION_TABLE: &str = "getvpn_lab";
 
-/// Settings of a namespace that routes: it forwards and knows its IPv6 addresses at once.
+/// Sysctls for the core router: forwarding on, duplicate address detection and reverse path
+/// filtering off.
 const CORE_SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
@@ -24,22 +25,24 @@ const CORE_SETTINGS: [(&str, &str); 5] = [
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Settings of a node: its IPv6 addresses are usable at once.
+/// Sysctls for a node: no router advertisements, and no duplicate address detection, so IPv6
+/// addresses are usable immediately.
 pub(super) const NODE_SETTINGS: [(&str, &str); 2] = [
     ("ipv6/conf/default/accept_dad", "0"),
     ("ipv6/conf/default/accept_ra", "0"),
 ];
 
-/// One node's place in the network.
+/// A node's link to the core router.
 #[derive(Debug, Clone)]
 pub struct Attachment<'a> {
-    /// The node's name, which is also the name of the core's interface towards it.
+    /// The node's name, also used for the core router's end of the veth pair.
     pub node: &'a str,
     pub addresses: NodeAddresses,
 }
 
-/// Creates the core and all nodes' namespaces, links, addresses and routes.
-/// Fails when a namespace, link or address cannot be made; what was made so far stays until `lab down`.
+/// Creates the namespaces, links, addresses and routes of the core router and all nodes.
+///
+/// On failure, anything already created remains until `lab down`.
 pub fn build(lab: &LabName, nodes: &[Attachment<'_>]) -> Result<(), LabError> {
     let core = lab.core_namespace();
     let mut namespaces = vec![core.clone()];
@@ -60,7 +63,7 @@ pub fn build(lab: &LabName, nodes: &[Attachment<'_>]) -> Result<(), LabError> {
     partition_table(&core)
 }
 
-/// Adds a node to a network that was built before.
+/// Adds a node to an existing lab network.
 pub fn attach(lab: &LabName, attachment: &Attachment<'_>) -> Result<(), LabError> {
     let namespace = lab.namespace(attachment.node);
     namespace::create(std::slice::from_ref(&namespace))?;
@@ -91,7 +94,8 @@ fn node_lines(attachment: &Attachment<'_>) -> Vec<String> {
     lines
 }
 
-/// Gives an interface its addresses, with prefixes of these lengths, and brings it up.
+/// Returns the `ip` commands that assign an interface's addresses, with the given prefix lengths,
+/// and bring it up.
 pub(super) fn link_lines(
     name: &str,
     (ipv4, ipv6): (Ipv4Addr, Ipv6Addr),
@@ -113,7 +117,8 @@ pub(super) fn settings(namespace: &str, values: &[(&str, &str)]) -> Result<(), L
     })
 }
 
-/// A table whose two sets say which interfaces, and which ordered pairs of them, are cut.
+/// Creates the nftables table for partitions. Its sets hold the blocked interfaces and the blocked
+/// ordered interface pairs.
 fn partition_table(core: &str) -> Result<(), LabError> {
     nft(
         core,
@@ -134,12 +139,12 @@ fn partition_table(core: &str) -> Result<(), LabError> {
     )
 }
 
-/// What a partition cuts.
+/// The scope of a network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut<'a> {
-    /// A node from everybody.
+    /// Isolates one node from the whole network.
     Node(&'a str),
-    /// Two nodes from each other.
+    /// Isolates two nodes from each other.
     Pair(&'a str, &'a str),
 }
 
@@ -152,14 +157,14 @@ impl Cut<'_> {
     }
 }
 
-/// Silently drops what crosses the cut, as a broken network does; cutting twice is no error.
+/// Partitions the network by silently dropping the affected packets. Idempotent.
 pub fn partition(lab: &LabName, cut: Cut<'_>) -> Result<(), LabError> {
     change_sets(lab, "add", cut)
 }
 
-/// Joins again what [`partition`] cut; joining what is whole is no error.
+/// Removes a partition created by [`partition`]. Succeeds if the partition does not exist.
 pub fn join(lab: &LabName, cut: Cut<'_>) -> Result<(), LabError> {
-    // Adding first makes the deletion succeed whatever the set held.
+    // Add the elements first, because nft fails to delete elements that do not exist.
     change_sets(lab, "add", cut)?;
     change_sets(lab, "delete", cut)
 }

@@ -1,4 +1,4 @@
-//! Starts, kills and heals nodes, and waits until they serve.
+//! Starts, kills and recovers lab nodes, and waits for them to become ready.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use super::network;
 use super::state::{Lab, Node, NodeRole};
 use super::wait::{self, Look};
 
-/// How long a process may take to end after a signal that it may catch.
+/// Time allowed for a process to exit after SIGTERM.
 const TERMINATION_LIMIT: Duration = Duration::from_secs(15);
 
-/// How long a node may take until it serves.
+/// Time allowed for a node to become ready.
 const READY_LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts the process of a node that does not run.
+/// Starts the process of a stopped node.
 pub fn start(node: &mut Node) -> Result<(), LabError> {
     let mut program = inside(&node.namespace, &node.program);
     program.arg("--config").arg(&node.configuration);
@@ -29,7 +29,8 @@ pub fn start(node: &mut Node) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Ends the process of a node: at once (`SIGKILL`), or in good order (`SIGTERM`).
+/// Stops a node's process with `SIGKILL` if `force` is set, otherwise with `SIGTERM`, and waits for
+/// it to exit.
 pub fn kill(lab: &Lab, name: &str, at_once: bool) -> Result<(), LabError> {
     let node = lab.node(name)?;
     let Some(process) = node.process else {
@@ -43,7 +44,8 @@ pub fn kill(lab: &Lab, name: &str, at_once: bool) -> Result<(), LabError> {
     Ok(process.wait_gone(TERMINATION_LIMIT)?)
 }
 
-/// Starts the node again if it does not run, joins it to the network again, waits until it serves.
+/// Removes a node's network partitions, restarts the node if it is stopped, and waits until it is
+/// ready.
 pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
     let lab_name = lab.lab_name().clone();
     let others: Vec<String> = lab.nodes.iter().map(|node| node.name.clone()).collect();
@@ -59,7 +61,7 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
     wait_healed(lab, name)
 }
 
-/// Heals every node.
+/// Removes all partitions, restarts all stopped nodes, and waits until they are ready.
 pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
     network::join_all(lab.lab_name())?;
     for node in &mut lab.nodes {
@@ -72,7 +74,7 @@ pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
     nodes.try_for_each(|node| wait_healed(lab, &node.name))
 }
 
-/// Waits until a node serves. An evicted member never will, so it is not waited for.
+/// Waits until a node is ready. Skips evicted members, which can never become ready.
 fn wait_healed(lab: &Lab, name: &str) -> Result<(), LabError> {
     let node = lab.node(name)?;
     if node.role == NodeRole::Member && control::ready(node).is_err() && is_evicted(lab, node)? {
@@ -91,7 +93,7 @@ fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
     }))
 }
 
-/// Waits until a node serves: a key server knows the primary, a member has keys.
+/// Waits until a node is ready: a key server has found the primary, or a member has keys.
 pub fn wait_serving(lab: &Lab, name: &str, limit: Duration) -> Result<(), LabError> {
     let node = lab.node(name)?;
     match node.role {
@@ -123,7 +125,7 @@ pub fn wait_serving(lab: &Lab, name: &str, limit: Duration) -> Result<(), LabErr
     }
 }
 
-/// Asks each running key server of a group who is primary; the answer of the one that is.
+/// Queries a group's running key servers and returns the primary's status, if there is a primary.
 pub fn primary(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError> {
     let admin = Admin::new(lab.lab_name())?;
     let servers = lab
@@ -139,7 +141,8 @@ pub fn primary(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError>
     Ok(None)
 }
 
-/// Groups that their key servers do not know, as after the loss of all their data.
+/// Returns the groups that are missing on their key servers, for example after all servers lost
+/// their data.
 pub fn lost_groups(lab: &Lab) -> Result<Vec<String>, LabError> {
     let mut lost = Vec::new();
     for group in &lab.groups {

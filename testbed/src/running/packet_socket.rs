@@ -1,4 +1,5 @@
-//! A packet socket that reads all frames of a namespace, each with its offload header (packet(7)).
+//! A packet socket that receives all frames in a network namespace, each with a `virtio_net_hdr`
+//! (packet(7)).
 
 use std::io;
 
@@ -6,22 +7,23 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::socket_option;
 
-/// `ETH_P_ALL` in network byte order: every protocol.
+/// `ETH_P_ALL` in network byte order.
 const ALL_PROTOCOLS: i32 = 0x0003_u16.to_be() as i32;
-/// `PACKET_VNET_HDR`: an offload header comes before each frame, also of those we send.
+/// Socket option that prefixes each received and sent frame with a `virtio_net_hdr`.
 const PACKET_VNET_HDR: i32 = 15;
-/// `PACKET_OUTGOING`: the type of a frame that leaves; it was seen when it came in.
+/// Packet type of egress frames. Readers skip these, because they already saw the frame on ingress.
 pub(super) const OUTGOING: u8 = 4;
-/// Largest packet of segmentation offload, with its headers.
+/// Maximum size of a GSO packet, including headers.
 pub(super) const LARGEST_FRAME: usize = (64 << 10) + 512;
 
-/// Opens one that does not block, for the interfaces of this thread's namespace. Frames wait in `receive_buffer` octets
-/// until they are read.
+/// Opens a non-blocking packet socket on all interfaces of this thread's network namespace, with a
+/// receive buffer of `receive_buffer` bytes.
 pub(super) fn open(receive_buffer: i32) -> io::Result<Socket> {
     let protocol = Protocol::from(ALL_PROTOCOLS);
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     let size = receive_buffer.to_ne_bytes();
-    // In a user namespace, `net.core.rmem_max` limits the size.
+    // `SO_RCVBUFFORCE` fails in a user namespace. Fall back to `SO_RCVBUF`, which is capped by
+    // `net.core.rmem_max`.
     socket_option::set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &size)
         .or_else(|_| socket_option::set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUF, &size))?;
     let on = 1_i32.to_ne_bytes();

@@ -1,4 +1,4 @@
-//! Pings between nodes, many pairs at a time.
+//! Concurrent ping checks between lab nodes.
 
 use std::net::IpAddr;
 use std::process::Stdio;
@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::error::LabError;
 use super::state::{Lab, Node};
 
-/// Pings under way at a time.
+/// Maximum number of concurrent pings.
 const AT_A_TIME: usize = 16;
 
-/// Every ordered pair of members and of hosts behind them.
+/// Returns every ordered pair of distinct members and site hosts.
 pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
     let mut pairs = Vec::new();
     let all = || lab.members().chain(&lab.hosts);
@@ -23,8 +23,8 @@ pub fn all_pairs(lab: &Lab) -> Vec<(&Node, &Node)> {
     pairs
 }
 
-/// Sends one echo request for each pair and waits at most this long for each answer; the pairs
-/// without one, in order.
+/// Pings once for each pair and returns, in input order, the pairs that got no reply within
+/// `wait_seconds`.
 pub fn unanswered<'a>(
     pairs: &[(&'a Node, &'a Node)],
     ipv6: bool,
@@ -64,7 +64,7 @@ pub fn unanswered<'a>(
     Ok(silent)
 }
 
-/// Whether one echo request is answered.
+/// Sends one echo request and returns whether a reply arrived.
 fn once(from: &Node, to: IpAddr, wait_seconds: u32) -> Result<bool, LabError> {
     let status = processes::inside(&from.namespace, "ping")
         .args(["-n", "-q", "-c", "1", "-W", &wait_seconds.to_string()])

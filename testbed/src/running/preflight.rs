@@ -1,4 +1,4 @@
-//! Checks, before anything is made, that this machine can carry a lab.
+//! Checks that the host can run a lab, before anything is created.
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
@@ -9,13 +9,13 @@ use nix::unistd::geteuid;
 use super::error::LabError;
 use super::user_namespace;
 
-/// Device that makes TUN interfaces.
+/// Path of the TUN clone device.
 const TUN_DEVICE: &str = "/dev/net/tun";
 
-/// Variable that names the directory with the product's programs.
+/// Environment variable with the directory of the getvpn binaries.
 const PROGRAM_DIRECTORY_VARIABLE: &str = "GETVPN_BIN_DIR";
 
-/// System programs that a lab runs, with the Debian package of each.
+/// System tools that a lab requires, each with its Debian package.
 const PROGRAMS: [(&str, &str); 4] = [
     ("ip", "iproute2"),
     ("nft", "nftables"),
@@ -23,19 +23,20 @@ const PROGRAMS: [(&str, &str); 4] = [
     ("ping", "iputils-ping"),
 ];
 
-/// Capabilities that a lab needs, by their numbers.
+/// Number and name of each Linux capability that a lab requires.
 const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADMIN")];
 
 #[derive(Debug, Clone)]
 pub struct Programs {
     pub key_server: PathBuf,
     pub member: PathBuf,
-    /// This program, which also is the core's multicast router.
+    /// The `kubectl-getvpn` binary, which also runs the lab's multicast router.
     pub plugin: PathBuf,
 }
 
-/// Becomes root, and checks the TUN device and the programs.
-/// Errors: [`LabError::Environment`] with one line that says what is missing.
+/// Becomes root, checks the TUN device and the required tools, and locates the getvpn binaries.
+///
+/// Fails with a one-line [`LabError::Environment`] that describes what is missing.
 pub fn check() -> Result<Programs, LabError> {
     become_root()?;
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
@@ -65,9 +66,11 @@ pub fn check() -> Result<Programs, LabError> {
     })
 }
 
-/// Makes sure that this process may manage network namespaces. Without root it enters a user namespace, for which it must
-/// have only one thread; see [`user_namespace::release`].
-/// Errors: [`LabError::Environment`] if user namespaces are disabled, or if root lacks a capability.
+/// Ensures that this process can manage network namespaces.
+///
+/// A non-root process enters a user namespace, which requires it to be single-threaded; see
+/// [`user_namespace::release`]. Fails with [`LabError::Environment`] if user namespaces are
+/// disabled or root lacks a capability.
 pub fn become_root() -> Result<(), LabError> {
     if !geteuid().is_root() {
         user_namespace::enter()?;
@@ -85,7 +88,8 @@ pub fn become_root() -> Result<(), LabError> {
     })
 }
 
-/// Finds a program of the product: in `GETVPN_BIN_DIR`, or else beside the running one or on the `PATH`.
+/// Locates a getvpn binary in `GETVPN_BIN_DIR` if that is set, otherwise next to the current
+/// executable or on the `PATH`.
 fn product_program(name: &str) -> Result<PathBuf, LabError> {
     let named = std::env::var_os(PROGRAM_DIRECTORY_VARIABLE);
     let (directories, on_path) = match named {
@@ -109,7 +113,7 @@ fn product_program(name: &str) -> Result<PathBuf, LabError> {
         })
 }
 
-/// The running program's directory, and for a test program the one above `deps`.
+/// Returns the current executable's directory and, for a test binary, the parent of `deps`.
 fn beside_running_program() -> Vec<PathBuf> {
     let Ok(running) = std::env::current_exe() else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Shows what `lab up` is doing: a moving line on a terminal, plain lines otherwise, or nothing.
+//! Progress output for `lab up`: a spinner on a terminal, plain lines otherwise, or nothing.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ enum Output {
     Silent,
 }
 
-/// Steps of a command, each shown once it is done, with the time it took.
+/// A progress reporter that prints each completed step with its duration.
 pub struct Progress {
     output: Output,
     start: Instant,
@@ -19,7 +19,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Progress on standard error: moving on a terminal, plain lines elsewhere.
+    /// Creates a reporter that writes to stderr, with a spinner if stderr is a terminal.
     pub fn visible() -> Self {
         let terminal = std::io::stderr().is_terminal();
         Self::new(if terminal {
@@ -29,7 +29,7 @@ impl Progress {
         })
     }
 
-    /// Progress that nobody sees.
+    /// Creates a reporter that prints nothing.
     pub fn silent() -> Self {
         Self::new(Output::Silent)
     }
@@ -55,14 +55,14 @@ impl Progress {
         self.step = Some((Instant::now(), step.to_owned(), bar));
     }
 
-    /// Says how far the step is.
+    /// Updates the spinner text of the current step.
     pub fn update(&self, so_far: &str) {
         if let Some((_, step, bar)) = &self.step {
             bar.set_message(format!("{step} {so_far}"));
         }
     }
 
-    /// Ends the step with its result.
+    /// Completes the current step and prints its result.
     pub fn done(&mut self, result: &str) {
         let Some((start, step, bar)) = self.step.take() else {
             return;
@@ -72,7 +72,7 @@ impl Progress {
         self.line(&format!("ok    {step} {result} ({seconds:.1} s)"));
     }
 
-    /// Ends the step as failed; the error itself is shown by the caller.
+    /// Marks the current step as failed. The caller prints the error.
     pub fn failed(&mut self) {
         if let Some((_, step, bar)) = self.step.take() {
             bar.finish_and_clear();
@@ -80,15 +80,15 @@ impl Progress {
         }
     }
 
-    /// Shows a line that is no step.
+    /// Prints a line that is not tied to a step.
     pub fn line(&self, text: &str) {
         if !matches!(self.output, Output::Silent) {
-            // Nobody reads progress of a closed terminal.
+            // Ignore write errors, because progress output is irrelevant once stderr is closed.
             let _ = writeln!(std::io::stderr(), "{text}");
         }
     }
 
-    /// Time since the first step.
+    /// Returns the time since this reporter was created.
     pub fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }

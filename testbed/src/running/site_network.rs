@@ -1,4 +1,4 @@
-//! Builds the sites of a lab: hosts and nodes that hang on members.
+//! Builds the lab's sites: hosts and nodes that are attached to gateway members.
 
 use super::command::ip_batch;
 use super::error::LabError;
@@ -7,7 +7,8 @@ use super::namespace;
 use super::network::{NODE_INTERFACE, NODE_SETTINGS, link_lines, settings};
 use super::site::{self, Gateway, Site};
 
-/// Settings of a member with something behind it: it forwards, and packets may come and go by different members.
+/// Sysctls for a gateway member: forwarding on, and reverse path filtering off to allow asymmetric
+/// routes.
 const GATEWAY_SETTINGS: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
@@ -15,14 +16,16 @@ const GATEWAY_SETTINGS: [(&str, &str); 4] = [
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Settings of a host behind several members.
+/// Sysctls for a site host: reverse path filtering off, because the host may have several gateways.
 const HOST_SETTINGS: [(&str, &str); 2] = [
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "0"),
 ];
 
-/// Creates the namespaces of all sites, with links, addresses and routes. The core and the nodes that hang on it are there.
-/// Fails when a namespace, link or address cannot be made; what was made so far stays until `lab down`.
+/// Creates the namespaces, links, addresses and routes of all sites. The core router and its
+/// directly attached nodes must already exist.
+///
+/// On failure, anything already created remains until `lab down`.
 pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     if sites.is_empty() {
         return Ok(());
@@ -54,7 +57,8 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
         });
         ip_batch(Some(namespace), &Vec::from_iter(out))?;
     }
-    // Of several ways to a site the first one counts while its link is up.
+    // Assign increasing metrics, so that the first route to a site is preferred while its link is
+    // up.
     for (metric, way) in (1..).zip(site::ways(sites)) {
         let namespace = way
             .at
@@ -69,7 +73,8 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     Ok(())
 }
 
-/// The site's end: one cable, or a bridge with one to each member, which all are neighbours then.
+/// Returns the `ip` commands that set up a site's links: a single veth pair, or a bridge with one
+/// veth pair per gateway.
 fn site_lines(lab: &LabName, site: &Site) -> Vec<String> {
     let name = &site.name;
     let cable = |own: &str, gateway: &Gateway| {

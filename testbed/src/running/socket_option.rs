@@ -1,7 +1,8 @@
-//! Socket options and addresses that no library offers: multicast routing and packet capture.
+//! Raw socket options and addresses for multicast routing and packet capture, which no library
+//! wraps.
 //!
-//! The only module of this crate with `unsafe`: one call of `setsockopt` on a byte slice, one
-//! of `getsockopt` into a fixed array, and one address from its parts.
+//! This is the crate's only module with `unsafe` code: one `setsockopt` call, one `getsockopt` call
+//! and one `sockaddr_ll` conversion.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use nix::sys::socket::{LinkAddr, SockaddrLike as _};
 
-/// Sets an option whose value is these bytes, in the layout of the kernel's structure.
+/// Sets a socket option. `value` must have the layout of the kernel's struct.
 pub(crate) fn set(socket: &impl AsFd, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
     let length = libc::socklen_t::try_from(value.len())
         .map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -30,7 +31,8 @@ pub(crate) fn set(socket: &impl AsFd, level: i32, name: i32, value: &[u8]) -> io
     }
 }
 
-/// The address of an interface, for frames that are whole: where they go is in them.
+/// Returns the `sockaddr_ll` for sending complete Ethernet frames on an interface. The destination
+/// MAC comes from the frame.
 pub(crate) fn link_address(interface: i32) -> Option<LinkAddr> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -42,11 +44,12 @@ pub(crate) fn link_address(interface: i32) -> Option<LinkAddr> {
         sll_addr: [0; 8],
     };
     let length = libc::socklen_t::try_from(std::mem::size_of_val(&address)).ok()?;
-    // SAFETY: the pointer is to a live address of the family that it names, and the length is its own.
+    // SAFETY: the pointer refers to a live `sockaddr_ll` with the matching family, and `length` is
+    // the size of that struct.
     unsafe { LinkAddr::from_raw((&raw const address).cast(), Some(length)) }
 }
 
-/// Reads an option of at most `N` octets; what the kernel does not fill stays zero.
+/// Reads a socket option of at most `N` bytes. Bytes that the kernel does not write remain zero.
 pub(crate) fn get<const N: usize>(
     socket: &impl AsFd,
     level: i32,
@@ -55,7 +58,7 @@ pub(crate) fn get<const N: usize>(
     let mut value = [0_u8; N];
     let mut length =
         libc::socklen_t::try_from(N).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // SAFETY: the kernel writes at most `length` octets into the live array `value`.
+    // SAFETY: the kernel writes at most `length` bytes into the live array `value`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),

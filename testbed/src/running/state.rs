@@ -1,4 +1,4 @@
-//! What a lab that is up consists of, as recorded in its directory.
+//! The state of a running lab, persisted in its directory.
 
 use std::fs;
 use std::io::Write;
@@ -16,53 +16,54 @@ use super::error::LabError;
 use super::name::{LabName, STATE_ROOT};
 use super::plan::Plan;
 
-/// Version of the record's layout.
+/// Version of the state file format.
 const FORMAT: u32 = 1;
 
-/// What a node of the lab is.
+/// The role of a lab node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRole {
     KeyServer,
     Member,
-    /// A host behind members, without a process of the product.
+    /// A host behind gateway members that runs no getvpn process.
     Host,
 }
 
-/// One node: a namespace with one process of the product.
+/// A lab node: a network namespace that runs one getvpn process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name, `ks-0` or `m-1`.
+    /// Name of the node, such as `ks-0` or `m-1`.
     pub name: String,
     pub role: NodeRole,
     pub namespace: String,
     pub addresses: NodeAddresses,
-    /// The members it hangs on; none when it hangs on the core.
+    /// The gateway members that this node is attached to; empty if it is attached to the core
+    /// router.
     #[serde(default)]
     pub behind: Vec<String>,
-    /// Its IKE identity, with its type: `FQDN:m-1.member.getvpn`.
+    /// The node's IKE identity with its type, such as `FQDN:m-1.member.getvpn`.
     pub identity: String,
-    /// Flows that a member leaves unencrypted by its own list, which comes before the groups' rules.
+    /// A member's local bypass rules, which are evaluated before the groups' rules.
     #[serde(default)]
     pub bypass: Vec<Rule>,
-    /// Names of the groups it serves or is a member of.
+    /// Names of the groups that the node serves or is a member of.
     pub groups: Vec<String>,
     pub program: PathBuf,
-    /// The program's configuration file.
+    /// Path of the node's configuration file.
     pub configuration: PathBuf,
-    /// File that collects both outputs of the program.
+    /// Log file that receives the process's stdout and stderr.
     pub log: PathBuf,
-    /// A key server's admin API.
+    /// Address of the admin API, for key servers.
     pub admin: Option<SocketAddr>,
     /// A key server's priority.
     pub priority: Option<u8>,
     /// A member's control socket.
     pub control_socket: Option<PathBuf>,
-    /// The process; `None` before its first start.
+    /// The node's process; `None` before its first start.
     pub process: Option<ProcessRecord>,
 }
 
 impl Node {
-    /// A node of a lab that has no program and no files yet.
+    /// Creates a node record with no binary or files assigned yet.
     pub(super) fn new(
         lab: &LabName,
         plan: &Plan,
@@ -89,12 +90,12 @@ impl Node {
         }
     }
 
-    /// Whether the node's process runs.
+    /// Returns whether the node's process is running.
     pub fn is_running(&self) -> bool {
         self.process.is_some_and(|process| process.is_alive())
     }
 
-    /// The last lines of the node's log.
+    /// Returns the last lines of the node's log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
         let text = fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -108,39 +109,41 @@ impl Node {
 /// One group of the lab.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Group {
-    /// The policy that was pushed.
+    /// The policy that was pushed to the key servers.
     pub policy: GroupPolicy,
-    /// Names of the key servers that serve it, in priority order.
+    /// Names of the group's key servers, in priority order.
     pub key_servers: Vec<String>,
 }
 
-/// A lab that is up.
+/// The persisted state of a running lab.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Lab {
     format: u32,
     pub name: String,
-    /// The first file it was made from; `-` for standard input.
+    /// The first manifest file that the lab was created from; `-` for stdin.
     pub source: PathBuf,
-    /// Number of members of each GroupMember, if it was told when the lab was started.
+    /// Override for the member count of each GroupMember, if given when the lab was started.
     #[serde(default)]
     pub members_wanted: Option<u16>,
     pub groups: Vec<Group>,
-    /// Its nodes: key servers first, then members.
+    /// The lab's nodes: key servers first, then members.
     pub nodes: Vec<Node>,
     #[serde(default)]
     pub hosts: Vec<Node>,
-    /// The core's multicast router.
+    /// The multicast routing process on the core router.
     pub multicast_router: Option<ProcessRecord>,
     #[serde(skip)]
     recorded_name: Option<LabName>,
 }
 
 impl Lab {
-    /// Claims the name by creating the lab's directory: of two that try, one succeeds.
+    /// Reserves a lab name by creating its directory. Only one of several concurrent callers
+    /// succeeds.
     pub fn claim(name: &LabName) -> Result<(), LabError> {
         let root = Path::new(STATE_ROOT);
         let directory = name.directory();
-        // The last lab that ends removes the root, perhaps between these two calls.
+        // Retry, because tearing down the last other lab can remove the root directory between the
+        // two `create` calls.
         for _ in 0..10 {
             fs::DirBuilder::new()
                 .recursive(true)
@@ -163,7 +166,7 @@ impl Lab {
         )))
     }
 
-    /// A new record, not yet saved.
+    /// Creates the state of a new lab without saving it.
     pub fn new(name: &LabName, source: PathBuf, groups: Vec<Group>, nodes: Vec<Node>) -> Self {
         Self {
             format: FORMAT,
@@ -178,8 +181,8 @@ impl Lab {
         }
     }
 
-    /// Reads the record of a lab that is up.
-    /// Errors: [`LabError::NotUp`] when there is none; other errors when it cannot be read.
+    /// Loads the state of a running lab. Fails with [`LabError::NotUp`] if there is no state file,
+    /// and with another error if the file is unreadable.
     pub fn open(name: &LabName) -> Result<Self, LabError> {
         let path = name.state_file();
         let text = match fs::read_to_string(&path) {
@@ -203,7 +206,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Names of the labs that have a directory now, sorted.
+    /// Returns the sorted names of all labs that have a state directory.
     pub fn names() -> Vec<LabName> {
         let mut names: Vec<LabName> = fs::read_dir(STATE_ROOT)
             .into_iter()
@@ -214,17 +217,17 @@ impl Lab {
         names
     }
 
-    /// The lab's checked name.
+    /// Returns the lab's validated name.
     ///
     /// # Panics
-    /// Never: a record is made or opened with its name.
+    /// Never, because both `new` and `open` set the name.
     pub fn lab_name(&self) -> &LabName {
         self.recorded_name
             .as_ref()
             .expect("set by `new` and by `open`")
     }
 
-    /// Writes the record, whole or not at all.
+    /// Writes the state file atomically.
     pub fn save(&self) -> Result<(), LabError> {
         let path = self.lab_name().state_file();
         let text = serde_json::to_string_pretty(self)
@@ -234,15 +237,14 @@ impl Lab {
         fs::rename(&draft, &path).map_err(LabError::file("write", &path))
     }
 
-    /// The node of this name.
-    /// Errors: [`LabError::UnknownNode`], which lists the names there are.
+    /// Looks up a node by name. Fails with [`LabError::UnknownNode`], which lists the valid names.
     pub fn node(&self, name: &str) -> Result<&Node, LabError> {
         let index = self.node_index(name)?;
         Ok(&self.nodes[index])
     }
 
-    /// The node of this name, to change it.
-    /// Errors: [`LabError::UnknownNode`], which lists the names there are.
+    /// Looks up a node by name for modification. Fails with [`LabError::UnknownNode`], which lists
+    /// the valid names.
     pub fn node_mut(&mut self, name: &str) -> Result<&mut Node, LabError> {
         let index = self.node_index(name)?;
         Ok(&mut self.nodes[index])
@@ -258,14 +260,15 @@ impl Lab {
         })
     }
 
-    /// The node or host of this name.
-    /// Errors: [`LabError::UnknownNode`], which lists the nodes there are.
+    /// Looks up a node or site host by name. Fails with [`LabError::UnknownNode`], which lists the
+    /// valid names.
     pub fn place(&self, name: &str) -> Result<&Node, LabError> {
         let host = self.hosts.iter().find(|host| host.name == name);
         host.map_or_else(|| self.node(name), Ok)
     }
 
-    /// Names of the nodes that hang on the core, which are those of the core's interfaces as well.
+    /// Returns the core router's interface names, which are the names of its directly attached
+    /// nodes.
     pub fn on_core(&self) -> Vec<String> {
         let nodes = self.nodes.iter().filter(|node| node.behind.is_empty());
         nodes.map(|node| node.name.clone()).collect()

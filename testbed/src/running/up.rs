@@ -1,4 +1,4 @@
-//! Brings a lab up: files, network, key servers, policy, members; each step waited for.
+//! Starts a lab step by step: files, network, key servers, policy and members.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,34 +27,35 @@ use super::site_network;
 use super::state::{Group, Lab, Node, NodeRole};
 use super::wait::{self, Look};
 
-/// How long the key servers may take to answer and to elect a primary.
+/// Time allowed for the key servers to respond, and to elect a primary.
 const KEY_SERVER_LIMIT: Duration = Duration::from_secs(60);
-/// How long a policy may take to be accepted; the first one makes the signing key.
+/// Time allowed for a policy to be accepted. The first policy also triggers generation of the
+/// signing key.
 const POLICY_LIMIT: Duration = Duration::from_secs(120);
-/// How long one attempt to push a policy may take.
+/// Timeout of one attempt to push a policy.
 const PUSH_LIMIT: Duration = Duration::from_secs(60);
-/// How long all members together may take to register.
+/// Time allowed for all members to register.
 const MEMBER_LIMIT: Duration = Duration::from_secs(90);
-/// How long the multicast router may take to set up its tables.
+/// Time allowed for the multicast router to set up its tables.
 const ROUTER_LIMIT: Duration = Duration::from_secs(10);
 
-/// What `lab up` is asked for.
+/// Options of `lab up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
-    /// Files with the resources, folders of them, or `-` for standard input.
+    /// Manifest files or directories, or `-` for stdin.
     pub files: Vec<PathBuf>,
-    /// Name of the lab; the first group's when absent.
+    /// Name of the lab. Defaults to the name of the first group.
     pub name: Option<LabName>,
-    /// Number of members of each GroupMember, instead of its annotation.
+    /// Member count for each GroupMember, overriding its annotation.
     pub members: Option<u16>,
-    /// Whether what was made stays for a look when `up` fails.
+    /// Whether to keep a partially created lab for debugging if `up` fails.
     pub keep: bool,
 }
 
-/// Brings a lab up.
+/// Creates and starts a lab.
 ///
-/// When a step fails everything made so far is removed again, unless `keep` is set.
-/// Errors: Before anything is made: wrong file, missing rights or programs, name in use. Later: the step that failed.
+/// Fails before creating anything if a file is invalid, permissions or binaries are missing, or the
+/// name is in use. If a later step fails, the partial lab is removed unless `keep` is set.
 pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError> {
     let resources = Resources::load(&options.files)?;
     for note in resources.notes() {
@@ -149,7 +150,8 @@ fn build(
     Ok(lab)
 }
 
-/// Multicast needs an interface of the kernel's table for each node; larger labs go without.
+/// Starts or restarts the multicast router. Does nothing if the lab has more nodes than the
+/// kernel's multicast interface limit.
 pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(), LabError> {
     let interfaces = lab.on_core();
     if interfaces.len() > super::multicast_router::MAXIMUM_INTERFACES {
@@ -197,8 +199,10 @@ fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
     lab.save()
 }
 
-/// Asks each node until `ready` has no reason against it, and shows how many are `counted` so far. `doing` is for the message
-/// when one ends, `waiting_for` for that at the deadline.
+/// Polls each node until `ready` succeeds, and shows the number of ready nodes followed by
+/// `count_suffix`.
+///
+/// `activity` appears in the error if a node exits, and `waiting_for` in the timeout error.
 fn wait_each(
     all: &[&Node],
     [waiting_for, doing, counted]: [&str; 3],
@@ -289,7 +293,8 @@ pub(super) fn push_policy(
     Ok(accepted)
 }
 
-/// Members that come before the first keys are made would be sent away and come again later.
+/// Waits for the group's first traffic keys. Members that register earlier would be rejected and
+/// have to retry.
 fn wait_keys(
     lab: &Lab,
     admin: &Admin,
@@ -316,7 +321,7 @@ fn wait_keys(
     Ok(())
 }
 
-/// Whether asking again cannot help.
+/// Returns whether retrying the request cannot succeed.
 fn is_refusal(error: &ClientError) -> bool {
     let ClientError::Refused { body, .. } = error else {
         return matches!(error, ClientError::Answer { .. });

@@ -1,7 +1,8 @@
 //! Runs labs without root, in a user namespace.
 //!
-//! All labs of a user share one user, mount and network namespace with a private `/run`. A sleeping process keeps these
-//! namespaces alive between commands. Each command joins them, and the last one stops the process if no lab is left.
+//! All labs of a user share one user, mount and network namespace with a private `/run`. A sleeping
+//! holder process keeps these namespaces alive between commands. Each command joins them, and the
+//! last command to exit stops the holder if no lab is left.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -22,19 +23,20 @@ use super::wait::{self, Look};
 
 /// Timeout for the start and the exit of the process that holds the namespaces.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// File that the process creates once the namespaces are ready.
+/// File that the holder process creates once the namespaces are ready.
 const READY: &str = "/run/getvpn-lab.ready";
 
 static JOINED: OnceLock<Joined> = OnceLock::new();
 
 struct Joined {
     directory: PathBuf,
-    /// The directory. Every running command holds a shared lock on it.
+    /// Open handle of `directory`, on which every running command holds a shared lock.
     lock: File,
     holder: ProcessRecord,
 }
 
-/// Moves this process into the user's namespaces, where it is root. The process must have only one thread.
+/// Moves this process into the user's namespaces, where it is root. The process must have only one
+/// thread.
 pub(super) fn enter() -> Result<(), LabError> {
     let directory = std::env::temp_dir().join(format!("getvpn-lab-{}", geteuid()));
     let lock = lock_directory(&directory).map_err(LabError::file("use", &directory))?;
@@ -61,11 +63,12 @@ pub fn is_entered() -> bool {
     JOINED.get().is_some()
 }
 
-/// Removes the user's namespaces, unless a lab or another command still uses them. Call it before the process exits.
+/// Removes the user's namespaces, unless a lab or another command still uses them. Call it before
+/// the process exits.
 pub fn release() {
     let Some(joined) = JOINED.get() else { return };
     if joined.lock.try_lock().is_ok() && down::remaining().is_empty() {
-        // The next command reuses whatever is left.
+        // Ignore cleanup errors, because the next command reuses any leftovers.
         let _ = joined.holder.signal(Signal::SIGKILL);
         let _ = joined.holder.wait_gone(TIMEOUT);
         let _ = fs::remove_dir_all(&joined.directory);
@@ -82,7 +85,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
         let file = File::open(directory)?;
         file.lock_shared()?;
         let found = match fs::symlink_metadata(directory) {
-            // Another command removed it in the meantime.
+            // Another command removed the directory concurrently, so recreate it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
@@ -100,7 +103,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
 fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
     let path = directory.join("holder.json");
     let file = OpenOptions::new().create(true).append(true).open(&path);
-    // The lock lets only one command start the process.
+    // Take an exclusive lock, so that only one command starts the holder process.
     let _lock = file
         .and_then(|file| file.lock().map(|()| file))
         .map_err(LabError::file("lock", &path))?;
@@ -133,7 +136,7 @@ fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
 }
 
 fn join(holder: ProcessRecord) -> io::Result<()> {
-    // Joining a mount namespace changes the working directory.
+    // Save the working directory, because joining a mount namespace resets it.
     let working_directory = std::env::current_dir().ok();
     let open = |name| File::open(format!("/proc/{}/ns/{name}", holder.pid));
     let namespaces = [
@@ -145,7 +148,8 @@ fn join(holder: ProcessRecord) -> io::Result<()> {
     for (namespace, kind) in namespaces {
         setns(namespace, kind)?;
     }
-    // A directory below `/run`, or one that was mounted later, has no path here.
+    // Fall back to the saved descriptor if the working directory has no path in this mount
+    // namespace. That happens under `/run` and on later mounts.
     if working_directory.is_none_or(|path| std::env::set_current_dir(path).is_err())
         && let Ok(outside) = outside
     {
@@ -155,7 +159,7 @@ fn join(holder: ProcessRecord) -> io::Result<()> {
 }
 
 fn unavailable(cause: &str) -> LabError {
-    // `sudo` searches only the system's directories.
+    // Suggest the full executable path, because `sudo` searches only the system directories.
     let this = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
     LabError::Environment(format!(
         "the lab needs root or a user namespace, and this user cannot create one ({cause}): run `sudo {}` with the same \

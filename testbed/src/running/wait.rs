@@ -1,4 +1,4 @@
-//! Waits for something to be so, with a deadline, and gives up early when a process ended.
+//! Polling with a timeout, and early failure if a lab process exits.
 
 use std::time::{Duration, Instant};
 
@@ -6,21 +6,23 @@ use super::error::LabError;
 use super::interrupt;
 use super::state::Node;
 
-/// Time between two looks.
+/// Interval between polls.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Lines of a log shown when its process ended.
+/// Number of log lines shown when a process exits unexpectedly.
 const LOG_LINES: usize = 15;
 
-/// What one look showed.
+/// The result of polling a condition once.
 pub enum Look<T> {
     Done(T),
-    /// Not yet; what was seen instead, for the message at the deadline.
+    /// The condition is not met yet. Contains the observed state, for the timeout error.
     NotYet(String),
 }
 
-/// Looks again and again until it is so.
-/// Errors: [`LabError::Deadline`] at the deadline, [`LabError::Interrupted`], or the error of a look.
+/// Calls `poll` repeatedly until it returns a value.
+///
+/// Fails with [`LabError::Deadline`] after `timeout`, with [`LabError::Interrupted`] on a signal,
+/// or with the error from `poll`.
 pub fn until<T>(
     waiting_for: &str,
     limit: Duration,
@@ -44,8 +46,8 @@ pub fn until<T>(
     }
 }
 
-/// Fails when one of these nodes' processes does not run any more.
-/// Errors: [`LabError::ProcessEnded`] with the end of the node's log.
+/// Checks that the processes of all `nodes` are running. Fails with [`LabError::ProcessExited`],
+/// which includes the tail of the node's log.
 pub fn all_running<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
     waiting_for: &str,

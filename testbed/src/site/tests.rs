@@ -33,7 +33,7 @@ fn a_network_that_two_members_name_lies_behind_both() {
             .collect()
     };
     assert_eq!(inner(&sites[0]), ["m-1 10.101.0.1", "m-2 10.101.0.2"]);
-    // The key server keeps its address, and its default route the one it had.
+    // A key server behind a member keeps its address and its default gateway address.
     assert_eq!(inner(&sites[1]), ["m-2 172.20.0.1"]);
     assert_eq!(sites[1].addresses, NodeAddresses::key_server(0));
 }

@@ -40,7 +40,8 @@ pub(super) fn install(place: &Place) -> Result<()> {
 
 /// Installs or upgrades a chart, with the values of one `--set`.
 pub(crate) fn install_chart(place: &Place, chart: &Path, values: Option<&str>) -> Result<()> {
-    // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not run.
+    // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not
+    // run.
     let namespace = format!(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
     );

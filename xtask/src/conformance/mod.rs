@@ -1,7 +1,8 @@
 //! `cargo xtask conformance`: which behaviours of a GET VPN are shown, by which tests.
 //!
-//! The behaviours are numbered in `docs/reference/get-vpn.tsv`. A test names those it shows in a comment right above it,
-//! `// GET VPN rows 12, 14-16`. A row that no test can show has its reason in `docs/reference/get-vpn-exceptions.tsv`.
+//! The behaviours are numbered in `docs/reference/get-vpn.tsv`. A test names those it shows in a
+//! comment right above it, `// GET VPN rows 12, 14-16`. A row that no test can show has its reason
+//! in `docs/reference/get-vpn-exceptions.tsv`.
 
 mod markers;
 mod page;
@@ -30,7 +31,8 @@ pub(crate) struct Arguments {
     without_results: bool,
 }
 
-/// Writes or checks the page, prints the counts, and fails on a row without a passing test or a reason.
+/// Writes or checks the page, prints the counts, and fails on a row without a passing test or a
+/// reason.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let survey = Survey::take()?;
     let text = page::render(&survey);

@@ -1,7 +1,7 @@
 //! The Kustomize base, made from the chart.
 //!
-//! Rendering takes Helm. Where it is missing, a fingerprint of the chart tells whether the base that lies in the tree
-//! was made from this very chart.
+//! Rendering takes Helm. Where it is missing, a fingerprint of the chart tells whether the base
+//! that lies in the tree was made from this very chart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +62,8 @@ pub(crate) fn helm() -> Option<PathBuf> {
         .find(works)
 }
 
-/// The custom resource definitions, and all other objects, as the chart gives them with `--set` for each of `values`.
+/// The custom resource definitions, and all other objects, as the chart gives them with `--set` for
+/// each of `values`.
 pub(crate) fn render(chart: &Path, helm: &Path, values: &[&str]) -> Result<(String, String)> {
     let output = Command::new(helm)
         .args(["template", "getvpn"])

@@ -1,4 +1,5 @@
-//! `cargo xtask generate`: files that are written from other files or from code, and kept in the tree.
+//! `cargo xtask generate`: files that are written from other files or from code, and kept in the
+//! tree.
 
 mod chart;
 pub(crate) mod kustomize;

@@ -12,7 +12,8 @@ pub(crate) struct Wrapping<'a> {
     pub(crate) metadata: &'a str,
 }
 
-/// The template for `manifest`, one or several YAML documents with a `metadata` of nothing but a name.
+/// The template for `manifest`, one or several YAML documents with a `metadata` of nothing but a
+/// name.
 pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
     let (origin, metadata) = (wrapping.origin, wrapping.metadata);
     if manifest.contains("{{") {

@@ -1,7 +1,7 @@
 //! The table of a chart's values, from the comments in its `values.yaml`.
 //!
-//! Read line by line, not as YAML: comments are what matters. Every key has a comment, or is below a key whose comment
-//! speaks for it.
+//! Read line by line, not as YAML: comments are what matters. Every key has a comment, or is below
+//! a key whose comment speaks for it.
 
 use anyhow::{Result, bail};
 

@@ -17,7 +17,8 @@ const NOBODY: &str = "65532:65532";
 /// Only its owner may open a TUN device.
 const ROOT: &str = "0:0";
 
-/// Where programs look for the authorities that everybody trusts: a collector of traces may have a certificate of one.
+/// Where programs look for the authorities that everybody trusts: a collector of traces may have a
+/// certificate of one.
 const AUTHORITIES: &str = "etc/ssl/certs/ca-certificates.crt";
 
 /// What all images of a build have in common.
@@ -145,7 +146,8 @@ impl Recipe {
     /// What every image holds beside its programs.
     fn common(&self, notices: &str) -> Result<Tree> {
         let mut files = Tree::new();
-        // The sidecar's probes name the program by a path that does not depend on how an image is laid out.
+        // The sidecar's probes name the program by a path that does not depend on how an image is
+        // laid out.
         if !self.tools {
             let link = Entry::Link(format!("usr/bin/{}", self.program));
             files.insert(self.program.to_owned(), link);
@@ -167,8 +169,8 @@ impl Recipe {
     }
 }
 
-/// Busybox, which must be the one with shared libraries (the static one cannot resolve names), and a link for each of its
-/// tools.
+/// Busybox, which must be the one with shared libraries (the static one cannot resolve names), and
+/// a link for each of its tools.
 fn shell(system: &System) -> Result<Tree> {
     let mut files = system.program_with_libraries("busybox")?;
     let list = processes::run(Command::new("busybox").arg("--list"))?;

@@ -1,6 +1,7 @@
 //! Modules that need each other: whoever reads one of them has to read all.
 //!
-//! Looks at what `use` statements and paths name, among the top modules of a crate. Tests do not count.
+//! Looks at what `use` statements and paths name, among the top modules of a crate. Tests do not
+//! count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

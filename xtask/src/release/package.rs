@@ -13,7 +13,8 @@ use crate::root;
 
 /// A package to build.
 pub(super) struct Recipe {
-    /// Of the package, its program and its unit. The folder `package` of the crate with this name has the unit and the scripts.
+    /// Of the package, its program and its unit. The folder `package` of the crate with this name
+    /// has the unit and the scripts.
     name: &'static str,
     depends: &'static [&'static str],
     summary: &'static str,

@@ -1,8 +1,8 @@
-//! Why a request to the admin API did not give an answer.
+//! Errors of the admin API client.
 
 use crate::admin::error::ErrorBody;
 
-/// Why a request did not give an answer.
+/// An error from an admin API request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No address was given.
@@ -11,57 +11,57 @@ pub enum ClientError {
     /// The address is not `host:port`.
     #[error("admin address {address:?} is not host:port")]
     Address {
-        /// The address.
+        /// The malformed address.
         address: String,
     },
     /// TCP connection failed.
     #[error("cannot connect to {address}")]
     Connect {
-        /// The address.
+        /// The key server's admin address.
         address: String,
-        /// Cause.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// TLS handshake failed: certificate not accepted on one side, or not TLS at all.
+    /// The TLS handshake failed: either side rejected a certificate, or the peer does not use TLS.
     #[error("TLS handshake with {address} failed")]
     Tls {
-        /// The address.
+        /// The key server's admin address.
         address: String,
-        /// Cause.
+        /// The underlying TLS or I/O error.
         source: std::io::Error,
     },
     /// HTTP exchange failed.
     #[error("HTTP exchange with {address} failed")]
     Http {
-        /// The address.
+        /// The key server's admin address.
         address: String,
-        /// Cause.
+        /// The underlying HTTP error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// No answer in time. The request may still take effect.
+    /// The request timed out. It may still take effect.
     #[error("no answer from {address} within {seconds} s")]
     TimedOut {
-        /// The address.
+        /// The key server's admin address.
         address: String,
-        /// The limit.
+        /// The timeout that elapsed.
         seconds: u64,
     },
-    /// The key server refused.
+    /// The key server rejected the request.
     #[error("{}", body.message)]
     Refused {
         /// HTTP status.
         status: u16,
-        /// What it said.
+        /// The body of the error response.
         body: ErrorBody,
     },
-    /// The answer is not what the path answers.
+    /// The response body is not the JSON expected for this endpoint.
     #[error("answer of {address} (status {status}) cannot be read")]
     Answer {
-        /// The address.
+        /// The key server's admin address.
         address: String,
         /// HTTP status.
         status: u16,
-        /// Cause.
+        /// The underlying JSON error.
         source: serde_json::Error,
     },
 }

@@ -12,10 +12,12 @@ fn any_tls() -> Arc<rustls::ClientConfig> {
 
 #[tokio::test]
 async fn a_key_server_that_never_answers_is_passed_over_before_anything_is_sent() {
-    // The kernel accepts connections for a listener; nobody ever speaks TLS.
+    // The kernel completes the TCP handshake for this listener, but the TLS handshake never gets a
+    // response.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     let silent = listener.local_addr().expect("address").to_string();
-    // A socket that does not listen keeps its port from others, who might.
+    // Bind without listening, so that connections are refused and no other process can take the
+    // port.
     let socket = tokio::net::TcpSocket::new_v4().expect("socket");
     let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     socket.bind(any_port).expect("bind");
@@ -31,7 +33,8 @@ async fn a_key_server_that_never_answers_is_passed_over_before_anything_is_sent(
         )
         .await
         .expect_err("nobody answers");
-    // The last address tried is the second one: the first did not end the request.
+    // An error for the second address shows that the client moved on after the first address timed
+    // out.
     assert!(
         matches!(&error, ClientError::Connect { address, .. } if *address == closed),
         "{error:?}"

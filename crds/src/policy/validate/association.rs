@@ -1,4 +1,4 @@
-//! The rules of security associations and their traffic rules.
+//! Validation of security associations and their traffic rules.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,11 @@ use crate::policy::{
     Action, AntiReplay, GroupPolicy, MOST_ENTRIES, MOST_RULES, Rule, SecurityAssociationPolicy,
 };
 
-/// Most security associations of a group.
+/// Maximum number of security associations per group.
 const MAXIMUM_SECURITY_ASSOCIATIONS: usize = 100;
-/// Most permit rules of a group.
+/// Maximum number of Permit rules per group.
 const MAXIMUM_PERMITS: usize = 100;
-/// Most port ranges on one side of a rule.
+/// Maximum number of source or destination port ranges per rule.
 const MAXIMUM_PORT_RANGES: usize = 16;
 /// IP protocol numbers that have ports: TCP, UDP.
 const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];

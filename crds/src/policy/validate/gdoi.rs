@@ -8,7 +8,8 @@ use crate::policy::{
     SecurityAssociationPolicy, SignatureAlgorithm,
 };
 
-/// Checks that a group that admits such members says nothing that GDOI has no word for, and that no other has what is for them.
+/// Validates that a group with GDOI enabled uses only features that GDOI supports, and that only
+/// GDOI-only groups use AES-CBC.
 pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
     for (index, association) in group.security_associations.iter().enumerate() {
         if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
@@ -84,12 +85,13 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
     }
 }
 
-/// What the rules of an association say that a policy of GDOI cannot: it has one source and one destination.
+/// Describes the first feature of the association's rules that GDOI cannot express, if any. A GDOI
+/// policy has only one source and one destination.
 fn unspeakable(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {
-    // Routers never encrypt rekeys, so a rule that says so is no news to them.
+    // Routers never encrypt rekeys, so a Deny rule for the rekey address can be ignored.
     let of_rekeys = |rule: &Rule| match transport {
         RekeyTransport::Unicast => false,
         RekeyTransport::Multicast { address, .. } => {

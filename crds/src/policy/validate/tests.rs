@@ -16,7 +16,8 @@ fn policy() -> GroupPolicy {
     .expect("a policy")
 }
 
-/// The complaint about a changed policy; there must be exactly one.
+/// Applies `change` to a valid policy and returns the resulting validation error. Panics unless
+/// there is exactly one.
 fn complaint(change: impl FnOnce(&mut GroupPolicy)) -> String {
     let mut policy = policy();
     change(&mut policy);

@@ -1,4 +1,4 @@
-//! Who may register: authentication, authorization and the registration exchange.
+//! Access control of a group: authentication, authorization and the registration exchange.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -8,72 +8,72 @@ use super::super::field::{Cidr, SecretRef, default_is_empty_object, exactly_when
 pub use crate::key_server_config::ExpiredMembers;
 pub use crate::policy::{GdoiSignatureEncoding, GdoiSignatureHash, WithoutQuorum};
 
-/// How members and key servers prove who they are.
+/// Mutual authentication of members and key servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C11
     validation = exactly_when("preSharedKeySecretRef", "mode", "PreSharedKey"),
-    // C32
     validation = only_when("certificate", "mode", "Certificate"),
 )]
 pub struct Authentication {
-    /// `Certificate`: by X.509 certificates. `PreSharedKey`: by a secret that member and key server both know.
+    /// Authentication method. `Certificate`: X.509 certificates. `PreSharedKey`: a secret shared by
+    /// the member and the key server.
     #[serde(default)]
     pub mode: AuthenticationMode,
-    /// Secret with the pre-shared keys, one entry for each host name or IPv4 address, and `key` for pods. Set exactly when `mode` is 'PreSharedKey'.
+    /// Secret with the pre-shared keys: one entry per host name or IPv4 address, and the entry
+    /// `key` for pods. Must be set if and only if `mode` is 'PreSharedKey'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_secret_ref: Option<SecretRef>,
-    /// Where certificates come from. May be set only when `mode` is 'Certificate'.
+    /// Issuer and lifetime of certificates. May be set only when `mode` is 'Certificate'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateSource>,
 }
 
-/// What proves an identity.
+/// Authentication method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum AuthenticationMode {
     /// X.509 certificates.
     #[default]
     Certificate,
-    /// A secret that both sides know.
+    /// A secret shared by the member and the key server.
     PreSharedKey,
 }
 
-/// Where certificates come from and how long they live.
+/// Issuer and lifetime of certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C35
     validation = Rule::new("self.renewBeforeSeconds < self.durationSeconds")
         .message("`renewBeforeSeconds` must be less than `durationSeconds`")
         .field_path(".renewBeforeSeconds"),
-    // C36
     validation = exactly_when("secretRef", "issuer", "Secret"),
     validation = exactly_when("issuerRef", "issuer", "CertManager"),
 )]
 pub struct CertificateSource {
-    /// `Internal`: the operator's own authority signs. `CertManager` is refused. `Secret`: you provide that of the key
-    /// servers; members in pods get theirs from the operator.
+    /// Certificate issuer. `Internal`: the operator's own CA. `Secret`: you provide the key
+    /// servers' certificate, and the operator issues certificates to members in pods. `CertManager`
+    /// is not supported and is rejected.
     #[serde(default)]
     pub issuer: CertificateIssuer,
-    /// The cert-manager issuer to ask. Set exactly when `issuer` is 'CertManager'.
+    /// The cert-manager issuer. Must be set if and only if `issuer` is 'CertManager'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
-    /// Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate. Set exactly when
-    /// `issuer` is 'Secret'.
+    /// Secret of type `kubernetes.io/tls`, with `ca.crt`, that holds the key servers' certificate.
+    /// Must be set if and only if `issuer` is 'Secret'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
-    /// Seconds a certificate is valid.
+    /// Validity period of a certificate, in seconds.
     #[serde(default = "int::<7776000>")]
     #[schemars(range(min = 3600, max = 31536000))]
     pub duration_seconds: i32,
-    /// Seconds before it expires at which a certificate is renewed.
+    /// Time before expiry at which a certificate is renewed, in seconds.
     #[serde(default = "int::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
-    /// What happens to a member whose certificate has expired and that has not registered with a new one. `Exclude`: the
-    /// others get new keys, and it may register again with a valid certificate. `Keep`: it stays a member for as long as it
-    /// acknowledges rekeys.
+    /// Handling of a member whose certificate has expired and that has not re-registered with a new
+    /// certificate. `Exclude`: the other members get new keys, and the member may register again
+    /// with a valid certificate. `Keep`: the member remains in the group as long as it acknowledges
+    /// rekeys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired_members: ExpiredMembers,
 }
@@ -87,15 +87,15 @@ default_is_empty_object!(
     Proposal
 );
 
-/// Who signs certificates.
+/// The issuer of certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum CertificateIssuer {
-    /// The operator's own certificate authority.
+    /// The operator's own CA.
     #[default]
     Internal,
     /// cert-manager.
     CertManager,
-    /// Nobody: they are in a Secret.
+    /// The certificate is provided in a Secret.
     Secret,
 }
 
@@ -114,42 +114,42 @@ pub struct IssuerRef {
 /// Scope of a cert-manager issuer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum IssuerKind {
-    /// An issuer of one namespace.
+    /// A namespaced issuer.
     #[default]
     Issuer,
-    /// An issuer of the whole cluster.
+    /// A cluster-wide issuer.
     ClusterIssuer,
 }
 
-/// What a member names itself by when it registers.
+/// Type of the IKE identity that a member registers with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Identity {
-    /// Its IP address.
+    /// The member's IP address.
     #[default]
     Address,
-    /// Its fully qualified domain name.
+    /// The member's fully qualified domain name.
     Hostname,
-    /// The subject of its certificate.
+    /// The subject of the member's certificate.
     DistinguishedName,
 }
 
-/// Which of the authenticated members may join.
+/// Restrictions on which authenticated members may join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C37
     validation = exactly_when("subjects", "mode", "Certificate"),
-    // C38
     validation = Rule::new("(self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))")
         .message("`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise")
         .field_path(".addresses"),
 )]
 pub struct Authorization {
-    /// `Disabled`: everyone who is authenticated may join. `Certificate`: those whose certificate has one of `subjects`.
-    /// `PreSharedKey`: members that register from one of `addresses` and with one of `hostnames`, if these are set.
+    /// Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
+    /// member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
+    /// `addresses` and `hostnames`, whichever of them are set.
     #[serde(default)]
     pub mode: AuthorizationMode,
-    /// Subjects that may join, as distinguished names such as `CN=*,OU=Branches,O=Example`; '*' stands for any run of characters.
+    /// Certificate subjects that may join, as distinguished names such as
+    /// `CN=*,OU=Branches,O=Example`; '*' matches any sequence of characters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 64), inner(length(min = 1, max = 256)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
@@ -159,107 +159,115 @@ pub struct Authorization {
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub addresses: Vec<Cidr>,
-    /// Domain names that may join, when members identify themselves with `Hostname`; '*' stands for any run of characters,
-    /// as in `*.branch.example`.
+    /// Domain names that may join when `identity` is `Hostname`; '*' matches any sequence of
+    /// characters, as in `*.branch.example`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 64), inner(length(min = 1, max = 253)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub hostnames: Vec<String>,
 }
 
-/// How a group authorizes members.
+/// Authorization method of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum AuthorizationMode {
-    /// Everyone who is authenticated may join.
+    /// Every authenticated member may join.
     #[default]
     Disabled,
-    /// By the subject of the member's certificate.
+    /// Members are authorized by certificate subject.
     Certificate,
-    /// By the member's address or name.
+    /// Members are authorized by address or host name.
     PreSharedKey,
 }
 
-/// The exchange in which a member registers.
+/// Algorithms and limits of the registration exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Registration {
-    /// What may protect the exchange, best first. Members offer this, and a key server registers a member only with what
-    /// the member's group names here, whatever other groups on the same key servers accept.
+    /// IKE proposals for registration, in order of preference. Members offer these proposals. A key
+    /// server accepts only these for this group, even if other groups on the same key servers allow
+    /// more.
     #[serde(default = "default_proposals")]
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub proposals: Vec<Proposal>,
-    /// Seconds a key server keeps the association of a registration. Accepted for imported policies and not used: key
-    /// servers close an association that was idle for ten seconds.
+    /// Lifetime of a registration's IKE SA on the key server, in seconds. Accepted for imported
+    /// policies but ignored: key servers close an IKE SA after ten idle seconds.
     #[serde(default = "int::<86400>")]
     #[schemars(range(min = 1, max = 86400))]
     pub key_server_lifetime_seconds: i32,
-    /// Seconds a member keeps the association of a registration. Accepted for imported policies and not used, like
-    /// `keyServerLifetimeSeconds`.
+    /// Lifetime of a registration's IKE SA on the member, in seconds. Accepted for imported
+    /// policies but ignored, like `keyServerLifetimeSeconds`.
     #[serde(default = "int::<3600>")]
     #[schemars(range(min = 1, max = 86400))]
     pub member_lifetime_seconds: i32,
-    /// Largest number of registrations in progress at one key server; 0 for no limit. A member beyond the limit gets no
-    /// answer and retries; registered members are not affected. Key servers of several groups apply the lowest limit.
+    /// Maximum number of concurrent registrations per key server; 0 for no limit. A member over the
+    /// limit gets no response and retries. Registered members are not affected. Key servers shared
+    /// by several groups apply the lowest limit.
     #[serde(default)]
     #[schemars(range(min = 0, max = 99999))]
     pub request_limit: i32,
-    /// Percentage of its connection slots at which a key server refuses new members until some are free. It has 4,096 slots
-    /// for unauthenticated members and 32,768 in total. Key servers of several groups apply the lowest percentage.
+    /// Percentage of connection slots in use at which a key server rejects new members until slots
+    /// are freed. A key server has 4,096 slots for unauthenticated members and 32,768 in total. Key
+    /// servers shared by several groups apply the lowest percentage.
     #[serde(default = "int::<75>")]
     #[schemars(range(min = 1, max = 100))]
     pub resource_threshold_percent: i32,
-    /// What a key server does with new members while it has no quorum. `Register`: it gives them the existing keys until the
-    /// current one expires. `Refuse`: it refuses them. It creates no new key in either case.
+    /// Handling of new members while a key server has no quorum. `Register`: members receive the
+    /// existing keys until the current key expires. `Refuse`: registrations are rejected. No new
+    /// keys are generated in either mode.
     #[serde(default)]
     pub without_quorum: WithoutQuorum,
-    /// Members that speak GDOI (RFC 6407), as routers do.
+    /// Settings for members that use GDOI (RFC 6407), such as routers.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub gdoi: Gdoi,
 }
 
-/// Whether and how members that speak GDOI may join.
+/// Settings for members that use GDOI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Gdoi {
-    /// `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
-    /// pre-shared key for its address. The group can then use only what
-    /// GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
-    /// G-IKEv2 are refused; such a group may use AES-CBC.
+    /// Whether GDOI members may join. `Disabled`: GDOI requests are ignored. `Allowed`: GDOI
+    /// members may join, each with an RSA certificate or a pre-shared key for its address. The
+    /// group is then limited to features that GDOI supports, and the `Stalled` condition reports
+    /// unsupported settings. `Only`: like `Allowed`, but G-IKEv2 members are rejected and the group
+    /// may use AES-CBC.
     #[serde(default)]
     pub mode: GdoiMode,
-    /// Hash of the signatures of rekeys: `SHA256`, or `SHA1` for routers that have no other.
+    /// Hash algorithm of rekey signatures: `SHA256`, or `SHA1` for routers that support no other
+    /// hash.
     #[serde(default)]
     pub signature_hash: GdoiSignatureHash,
-    /// What these signatures sign. `DigestInfo`: the hash with its name, as usual. `BareHash`: the hash alone, for routers that
-    /// refuse rekeys otherwise.
+    /// Encoding of the hash in rekey signatures. `DigestInfo`: the standard encoding, with the hash
+    /// and its algorithm identifier. `BareHash`: only the hash, for routers that otherwise reject
+    /// rekeys.
     #[serde(default)]
     pub signature_encoding: GdoiSignatureEncoding,
-    /// Whether members acknowledge rekeys (RFC 8263). `Required`: one that does not is removed like any silent member.
-    /// `Disabled`: for routers that cannot; key servers then never know whether a rekey has arrived.
+    /// Whether GDOI members acknowledge rekeys (RFC 8263). `Required`: a member that does not
+    /// acknowledge is removed like any unresponsive member. `Disabled`: for routers without
+    /// acknowledgement support; key servers then cannot confirm that a rekey was delivered.
     #[serde(default)]
     pub acknowledgements: GdoiAcknowledgements,
 }
 
-/// Whether members that speak GDOI may join.
+/// Whether GDOI members may join.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum GdoiMode {
-    /// They get no answer.
+    /// GDOI requests are ignored.
     #[default]
     Disabled,
-    /// They may join.
+    /// Both GDOI and G-IKEv2 members may join.
     Allowed,
-    /// They may join, and no others.
+    /// Only GDOI members may join.
     Only,
 }
 
-/// Whether members that speak GDOI acknowledge rekeys.
+/// Whether GDOI members acknowledge rekeys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum GdoiAcknowledgements {
-    /// They do.
+    /// GDOI members must acknowledge rekeys.
     #[default]
     Required,
-    /// They do not.
+    /// GDOI members do not acknowledge rekeys.
     Disabled,
 }
 
@@ -286,8 +294,8 @@ pub struct Proposal {
     /// Pseudorandom function: `SHA256`, `SHA384` or `SHA512`.
     #[serde(default)]
     pub prf: PseudorandomFunction,
-    /// Key exchange. `X25519MLKEM768` adds a post-quantum key encapsulation, so that traffic recorded today stays
-    /// secret if X25519 is broken one day.
+    /// Key exchange. `X25519MLKEM768` adds a post-quantum key encapsulation, so that traffic
+    /// recorded today stays secret if X25519 is broken one day.
     #[serde(default)]
     pub dh_group: KeyExchange,
 }
@@ -316,7 +324,7 @@ pub enum PseudorandomFunction {
     Sha512,
 }
 
-/// Key exchange of the registration exchange.
+/// Key exchange method used for registration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum KeyExchange {
     /// X25519 followed by ML-KEM-768 (RFC 9370).

@@ -1,4 +1,4 @@
-//! The set of key servers of a group: how many, who leads, how they are reached, where they keep their state.
+//! Key server settings of a group: replicas, priorities, Service and storage.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -10,44 +10,45 @@ use super::super::field::{
 };
 use super::placement::{Placement, PodMetadata};
 
-/// The key servers of a group. They hold one replicated state; one of them, the primary, makes the keys.
+/// The key servers of a group. They share a replicated state, and the primary generates the keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C12
     validation = Rule::new("!has(self.priorities) || self.priorities.all(entry, entry.ordinal < self.replicas)")
         .message("each `priorities[].ordinal` must be less than `replicas`")
         .field_path(".priorities"),
-    // C39
     validation = Rule::new("!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)")
         .message("each number in `defaultOrder` must be less than `replicas`")
         .field_path(".registration.defaultOrder"),
 )]
 pub struct KeyServers {
-    /// How many key servers. At most five of them vote; more than five add capacity for registrations.
+    /// Number of key servers. At most five are Raft voters; additional servers add registration
+    /// capacity.
     #[serde(default = "int::<3>")]
     #[schemars(range(min = 1, max = 8))]
     pub replicas: i32,
-    /// Which key servers are preferred as primary: the highest priority wins. Those not listed have 100, 95, 90 and so on by
-    /// their ordinal. A key server that comes back does not replace the current primary.
+    /// Priorities for becoming primary; the highest priority wins. Unlisted key servers default to
+    /// 100, 95, 90 and so on by ordinal. A key server that recovers does not preempt the current
+    /// primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["ordinal".into()]))]
     pub priorities: Vec<Priority>,
-    /// How members reach the key servers.
+    /// The Service through which members reach the key servers.
     #[serde(default)]
     pub service: KeyServerService,
-    /// How members choose among the key servers.
+    /// Order in which members try the key servers.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub registration: KeyServerRegistration,
-    /// How key servers detect that one of them is gone. Accepted for imported policies and not used: key servers check each
-    /// other several times a second. Members are not checked.
+    /// Dead peer detection between key servers. Accepted for imported policies but ignored: key
+    /// servers check each other several times a second. Members are not checked.
     #[serde(default)]
     pub dead_peer_detection: DeadPeerDetection,
-    /// The volume each key server keeps its state on.
+    /// The persistent volume of each key server.
     #[serde(default)]
     pub storage: Storage,
-    /// How much key servers log: `Error`, `Warn`, `Info`, `Debug` or `Trace`. A change restarts them one by one.
+    /// Log level of the key servers: `Error`, `Warn`, `Info`, `Debug` or `Trace`. A change triggers
+    /// a rolling restart.
     #[serde(default)]
     pub log_level: LogLevel,
     /// Resource requests and limits of each key server's container.
@@ -60,10 +61,11 @@ pub struct KeyServers {
     /// Labels and annotations added to the key servers' pods.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub pod_metadata: PodMetadata,
-    /// Which nodes the key servers may run on, and how they are spread.
+    /// Node selector, tolerations and topology spread of the key server pods.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub placement: Placement,
-    /// Container image of the key servers; empty for the one that belongs to the operator's version.
+    /// Container image of the key servers. Defaults to the image that matches the operator's
+    /// version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     pub image: Option<String>,
@@ -71,13 +73,13 @@ pub struct KeyServers {
 
 default_is_empty_object!(KeyServers, KeyServerService, DeadPeerDetection, Storage);
 
-/// Priority of one key server in the choice of the primary.
+/// Priority of one key server for becoming primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Priority {
-    /// The key server: the number at the end of its pod's name.
+    /// Ordinal of the key server: the number at the end of its pod's name.
     pub ordinal: Ordinal,
-    /// Higher is preferred; the highest address breaks a tie.
+    /// Priority of the key server. The highest priority wins, and the highest address breaks a tie.
     #[schemars(range(min = 1, max = 100))]
     pub priority: i32,
 }
@@ -86,19 +88,20 @@ pub struct Priority {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerService {
-    /// `LoadBalancer` for members outside of the cluster. `ClusterIP` for members in it, and for others if your network
-    /// routes to that address. `NodePort` only behind your own load balancer or address translation that offers `port` and
-    /// 4500 to members: they do not use node ports.
+    /// Service type. Use `LoadBalancer` for members outside the cluster. Use `ClusterIP` for
+    /// members inside the cluster, or for external members that have a route to the cluster IP.
+    /// Members never connect to node ports, so use `NodePort` only behind your own load balancer or
+    /// NAT that exposes `port` and 4500.
     #[serde(default, rename = "type")]
     pub service_type: ServiceType,
     /// UDP port for registration.
     #[serde(default = "int::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
-    /// UDP port for registration through address translation, also through this Service. It is 4500 and cannot be another.
+    /// UDP port for registration through a NAT, which includes registration through this Service.
+    /// Must be 4500.
     #[serde(default = "int::<4500>")]
     #[schemars(range(min = 1, max = 65535))]
-    // C54
     #[x_kube(validation = ("self == 4500", "must be 4500; members use no other port through address translation"))]
     pub nat_traversal_port: i32,
     /// Annotations added to the Service, for example for a cloud's load balancer.
@@ -107,7 +110,7 @@ pub struct KeyServerService {
     pub annotations: StringMap,
 }
 
-/// Kind of Service.
+/// Type of a Kubernetes Service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ServiceType {
     /// Reachable in the cluster.
@@ -120,46 +123,48 @@ pub enum ServiceType {
     LoadBalancer,
 }
 
-/// How members choose among the key servers.
+/// Settings for how members select a key server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerRegistration {
-    /// Network interface of the key server that answers registrations; empty for any. Accepted for imported policies and not
-    /// used: key servers answer on every interface.
+    /// Network interface on which key servers accept registrations; empty for any. Accepted for
+    /// imported policies but ignored: key servers listen on every interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     pub interface_name: Option<String>,
-    /// Order in which members try the key servers, by ordinal. Those not listed come last, by ordinal. A GroupMember
-    /// may set its own.
+    /// Order in which members try the key servers, as a list of ordinals. Unlisted key servers are
+    /// tried last, in ordinal order. A GroupMember may override it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
     pub default_order: Vec<Ordinal>,
-    /// `InOrder`: every member starts with the first key server. `Spread`: members start with different ones and continue in
-    /// order, which spreads registrations evenly. The order of a GroupMember takes precedence.
+    /// Strategy for selecting the first key server to try. `InOrder`: every member starts with the
+    /// first key server. `Spread`: members start with different key servers and continue in order,
+    /// which balances registrations. A GroupMember's own order takes precedence.
     #[serde(default)]
     pub selection: KeyServerSelection,
 }
 
-/// With which key server a member begins.
+/// Strategy for selecting the first key server that a member tries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum KeyServerSelection {
-    /// The first.
+    /// Every member starts with the first key server.
     #[default]
     InOrder,
-    /// One that depends on the member.
+    /// Members start with different key servers to balance the load.
     Spread,
 }
 
-/// How key servers notice that one of them is gone.
+/// Dead peer detection (DPD) between key servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadPeerDetection {
-    /// `Periodic`: check every period, as key servers do. `OnDemand`: check only when in doubt. `Disabled`: do not check.
-    /// The last two have no effect, and the group's condition says so.
+    /// DPD mode. `Periodic`: check at a fixed interval, which key servers always do. `OnDemand`:
+    /// check only when a peer seems unresponsive. `Disabled`: do not check. `OnDemand` and
+    /// `Disabled` have no effect, which a condition of the group reports.
     #[serde(default)]
     pub mode: DeadPeerDetectionMode,
-    /// Seconds between two checks of a silent key server.
+    /// Seconds between liveness checks of an idle key server.
     #[serde(default = "int::<10>")]
     #[schemars(range(min = 10, max = 3600))]
     pub period_seconds: i32,
@@ -167,29 +172,29 @@ pub struct DeadPeerDetection {
     #[serde(default = "int::<2>")]
     #[schemars(range(min = 2, max = 60))]
     pub retry_period_seconds: i32,
-    /// Unanswered retries after which the key server counts as gone.
+    /// Number of unanswered retries after which a key server is considered dead.
     #[serde(default = "int::<5>")]
     #[schemars(range(min = 1, max = 10))]
     pub retry_limit: i32,
 }
 
-/// When a key server is asked whether it is there.
+/// Mode of dead peer detection between key servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum DeadPeerDetectionMode {
-    /// Every period.
+    /// Check liveness at a fixed interval.
     #[default]
     Periodic,
-    /// When there is a doubt.
+    /// Check liveness only when a peer seems unresponsive.
     OnDemand,
-    /// Never.
+    /// Never check liveness.
     Disabled,
 }
 
-/// The volume of each key server. It holds sealed keys, the members and the Raft log.
+/// The persistent volume of each key server. It holds the encrypted keys, the member list and the
+/// Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C8
     validation = Rule::new("has(self.className) == has(oldSelf.className) && (!has(self.className) || self.className == oldSelf.className)")
         .message("`className` is immutable").field_path(".className"),
 )]
@@ -203,7 +208,8 @@ pub struct Storage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub class_name: Option<String>,
-    /// What happens to the volumes when the group is deleted: `Retain` keeps them, `Delete` deletes them.
+    /// Retention policy for the volumes when the group is deleted: `Retain` keeps them, `Delete`
+    /// deletes them.
     #[serde(default)]
     pub retention: Retention,
 }
@@ -212,12 +218,12 @@ fn default_size() -> String {
     "1Gi".to_owned()
 }
 
-/// What becomes of the volumes of a deleted group.
+/// Retention policy for the volumes of a deleted group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Retention {
-    /// They are kept.
+    /// The volumes are kept.
     #[default]
     Retain,
-    /// They are deleted.
+    /// The volumes are deleted.
     Delete,
 }

@@ -1,4 +1,5 @@
-//! GetVpnGroup: one group of members that share keys, and the key servers that hand them out.
+//! The GetVpnGroup resource: a group of members that share keys, and the key servers that
+//! distribute them.
 
 mod access;
 mod external;
@@ -23,7 +24,7 @@ pub use placement::*;
 pub use rekey::*;
 pub use status::*;
 
-/// What a group is: its number, key servers, who may join, and how keys live and change.
+/// Desired state of a group: its ID, key servers, access control, key lifetimes and rekey settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, CustomResource, KubeSchema)]
 #[kube(
     group = "getvpn.dev",
@@ -47,7 +48,7 @@ pub use status::*;
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
         .message("name must start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
-    // C7: where the volumes could not grow, the wish for larger ones can be taken back
+    // The size may be decreased only to revert a volume expansion that was rejected.
     validation = Rule::new("!has(self.spec.keyServers) || !has(oldSelf.spec.keyServers) || \
             !isQuantity(self.spec.keyServers.storage.size) || !isQuantity(oldSelf.spec.keyServers.storage.size) || \
             quantity(self.spec.keyServers.storage.size).compareTo(quantity(oldSelf.spec.keyServers.storage.size)) >= 0 || \
@@ -69,34 +70,28 @@ pub use status::*;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C4
     validation = Rule::new("self.authorization.mode != 'Certificate' || self.identity == 'DistinguishedName'")
         .message("`identity` must be 'DistinguishedName' when `authorization.mode` is 'Certificate'")
         .field_path(".identity"),
-    // C5
     validation = Rule::new("!has(self.keyServers) || self.keyServers.replicas <= 1 || \
             self.registration.memberLifetimeSeconds <= self.registration.keyServerLifetimeSeconds")
         .message("`memberLifetimeSeconds` must be less than or equal to `keyServerLifetimeSeconds` when more than one key server is configured")
         .field_path(".registration.memberLifetimeSeconds"),
-    // C6, one rule for each field so that the path names the one at fault
+    // Each lifetime field has its own rule, so that the error path points at the invalid field.
     validation = Rule::new("!has(self.keyServers) || self.keyServers.replicas != 1 || self.registration.keyServerLifetimeSeconds >= 60")
         .message("must be greater than or equal to 60 when `replicas` is 1")
         .field_path(".registration.keyServerLifetimeSeconds"),
     validation = Rule::new("!has(self.keyServers) || self.keyServers.replicas != 1 || self.registration.memberLifetimeSeconds >= 60")
         .message("must be greater than or equal to 60 when `replicas` is 1")
         .field_path(".registration.memberLifetimeSeconds"),
-    // C9
     validation = Rule::new("self.rekey.kekLifetimeSeconds >= self.traffic.lifetimeSeconds")
         .message("`rekey.kekLifetimeSeconds` must be greater than or equal to `traffic.lifetimeSeconds`")
         .field_path(".rekey.kekLifetimeSeconds"),
-    // C10
     validation = Rule::new("self.rekey.leadTimeSeconds + self.rekey.retransmit.attempts * self.rekey.retransmit.periodSeconds < self.traffic.lifetimeSeconds")
         .message("`rekey.leadTimeSeconds` plus retransmissions must be less than `traffic.lifetimeSeconds`")
         .field_path(".rekey.leadTimeSeconds"),
-    // C14
     validation = Rule::new("[has(self.keyServers), has(self.keyServersFrom), has(self.externalKeyServers)].exists_one(set, set)")
         .message("exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set"),
-    // C62
     validation = Rule::new("!has(self.externalKeyServers) || self.authentication.mode == 'PreSharedKey'")
         .message("`authentication.mode` must be 'PreSharedKey' when `externalKeyServers` is set")
         .field_path(".authentication.mode"),
@@ -106,94 +101,95 @@ pub use status::*;
     validation = Rule::new("!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'")
         .message("`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set")
         .field_path(".authorization.mode"),
-    // C53: the StatefulSet of a group that went over to others' key servers would run on for ever
+    // Switching an existing group to another group's key servers would leave its own StatefulSet
+    // running forever.
     validation = Rule::new("has(self.keyServersFrom) == has(oldSelf.keyServersFrom)")
         .message("may not be added to a group that exists, nor removed from it; create the group again under a new name")
         .field_path(".keyServersFrom"),
-    // C28
     validation = Rule::new("!has(self.authorization.hostnames) || self.identity == 'Hostname'")
         .message("`identity` must be 'Hostname' when `authorization.hostnames` is set")
         .field_path(".identity"),
-    // C29
     validation = Rule::new("self.authorization.mode == 'Disabled' || self.authorization.mode == self.authentication.mode")
         .message("`authorization.mode` must be 'Disabled' or equal to `authentication.mode`")
         .field_path(".authorization.mode"),
-    // C60
     validation = Rule::new("!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')")
         .message("`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'")
         .field_path(".registration.gdoi.mode"),
-    // C68
     validation = Rule::new("!has(self.migration) || (!has(self.externalKeyServers) && (!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled'))")
         .message("may not be set with `externalKeyServers` or `registration.gdoi`; change `direction` by hand")
         .field_path(".migration"),
-    // C65
     validation = Rule::new("!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))")
         .message("other namespaces can be allowed only when `authentication.mode` is 'Certificate' and the issuer is 'Internal'")
         .field_path(".allowedNamespaces"),
 )]
 pub struct GetVpnGroupSpec {
-    /// Number of the group, which members name when they register. It cannot be changed.
+    /// Group ID that members request when they register. It cannot be changed.
     #[serde(rename = "groupID")]
     #[schemars(range(min = 0, max = 2147483647))]
     #[x_kube(validation = IMMUTABLE)]
     pub group_id: i32,
-    /// What the group is for, in your own words.
+    /// Free-form description of the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub description: Option<String>,
-    /// Whether members send encrypted traffic. `Bidirectional`: they send and receive. `ReceiveOnly`: they accept encrypted
-    /// traffic but still send unencrypted, so that you can migrate an existing network step by step.
+    /// Whether members send encrypted traffic. `Bidirectional`: they send and receive.
+    /// `ReceiveOnly`: they accept encrypted traffic but still send unencrypted, so that you can
+    /// migrate an existing network step by step.
     #[serde(default)]
     pub direction: Direction,
-    /// Lets the operator start and stop encryption in steps that lose no traffic. The `direction` of the group and of its
-    /// GroupMembers is then the goal. Traffic that flows already stays unencrypted until its members are ready.
+    /// Lets the operator enable and disable encryption in steps, without losing traffic. The
+    /// `direction` of the group and of its GroupMembers then specifies the target state. Existing
+    /// traffic stays unencrypted until the members involved are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
-    /// How members send multicast traffic. `Multicast`: unchanged, in one packet that the network must deliver to all
-    /// receivers. `HeadEndReplication`: the sender makes a copy for every other member and sends it by unicast, for networks
-    /// without multicast, as most pod networks are. Costs the sender one packet for each member.
+    /// Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
+    /// network must deliver to all receivers. `HeadEndReplication`: the sender sends a unicast copy
+    /// to every other member, at the cost of one packet per member. Use it on networks without
+    /// multicast, which includes most pod networks.
     #[serde(default)]
     pub multicast_delivery: MulticastDelivery,
-    /// The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and `externalKeyServers` is set.
+    /// The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and
+    /// `externalKeyServers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServers>,
-    /// Uses the key servers of another group. Members must then be authorized for each group. An existing group cannot
-    /// switch between `keyServers` and this field.
+    /// Uses the key servers of another group. Members must then be authorized for each group. An
+    /// existing group cannot switch between `keyServers` and this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers_from: Option<KeyServersFrom>,
-    /// Uses key servers that the operator does not run, such as those of an existing GET VPN network. They decide the rules,
-    /// who may join, and how keys change: the group has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
+    /// Uses key servers that the operator does not manage, such as those of an existing GET VPN
+    /// network. These servers control the traffic rules, membership and rekeying. The group
+    /// therefore has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
     /// `rekey` have no effect. An existing group cannot switch to or from this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_key_servers: Option<ExternalKeyServers>,
-    /// How members and key servers prove who they are.
+    /// Mutual authentication of members and key servers.
     #[serde(default)]
     pub authentication: Authentication,
-    /// How a member identifies itself: with its `Hostname` (an FQDN) or with the `DistinguishedName` of its certificate.
-    /// `Address` has the same effect as `Hostname`.
+    /// Type of a member's IKE identity: its `Hostname` (an FQDN) or the `DistinguishedName` of its
+    /// certificate. `Address` has the same effect as `Hostname`.
     #[serde(default)]
     pub identity: Identity,
-    /// Which authenticated members may join this group.
+    /// Restricts which authenticated members may join this group.
     #[serde(default)]
     pub authorization: Authorization,
-    /// Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`. Members of a namespace that
-    /// is no longer allowed are evicted.
+    /// Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`.
+    /// Members of a namespace that is no longer allowed are evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_namespaces: Option<AllowedNamespaces>,
-    /// The exchange in which a member registers.
+    /// Algorithms and limits of the registration exchange.
     #[serde(default)]
     pub registration: Registration,
-    /// The keys that encrypt traffic (TEK).
+    /// Lifetimes and rollover of the traffic encryption keys (TEKs).
     #[serde(default)]
     pub traffic: Traffic,
-    /// How new keys reach the members.
+    /// Delivery of new keys to the members.
     #[serde(default)]
     pub rekey: Rekey,
 }
 
 impl GetVpnGroupSpec {
-    /// Whether members name themselves by the subjects of their certificates. With pre-shared keys they have none, and go by
-    /// host name whatever `identity` says.
+    /// Returns whether members use their certificate subject as their IKE identity. With pre-shared
+    /// keys, members always use their host name, regardless of `identity`.
     #[must_use]
     pub fn goes_by_subject(&self) -> bool {
         self.identity == Identity::DistinguishedName
@@ -211,64 +207,65 @@ pub enum Direction {
     ReceiveOnly,
 }
 
-/// How members of the group send multicast traffic.
+/// Delivery mode for the group's multicast traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum MulticastDelivery {
-    /// In one packet, to the multicast address.
+    /// The sender sends one packet to the multicast address.
     #[default]
     Multicast,
-    /// In one packet for each other member, by unicast.
+    /// The sender sends a unicast copy to every other member.
     HeadEndReplication,
 }
 
-/// Names the group whose key servers this group uses as well.
+/// A reference to the group whose key servers this group shares.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = local_group_ref())]
 pub struct KeyServersFrom {
-    /// The group that has the key servers, in the same namespace.
+    /// The group that owns the key servers, in the same namespace.
     pub group_ref: GroupRef,
 }
 
-/// How long the keys that encrypt traffic live, and how members move from one to the next.
+/// Lifetime and rollover settings of the traffic encryption keys (TEKs).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C30
     validation = Rule::new("self.deactivationDelaySeconds > self.activationDelaySeconds")
         .message("`deactivationDelaySeconds` must be greater than `activationDelaySeconds`")
         .field_path(".deactivationDelaySeconds"),
-    // C31
     validation = Rule::new("self.activationDelaySeconds + self.deactivationDelaySeconds < self.lifetimeSeconds")
         .message("`activationDelaySeconds` plus `deactivationDelaySeconds` must be less than `lifetimeSeconds`")
         .field_path(".deactivationDelaySeconds"),
 )]
 pub struct Traffic {
-    /// Seconds a key encrypts traffic before the next one takes over. A SecurityAssociation may set its own.
+    /// Lifetime of a traffic key in seconds. A SecurityAssociation may override it.
     #[serde(default = "int::<3600>")]
     #[schemars(range(min = 120, max = 86400))]
     pub lifetime_seconds: i32,
-    /// Kilobytes one member may encrypt under a key before it is replaced. The limit that is reached first applies. A
-    /// SecurityAssociation may set its own.
+    /// Kilobytes that one member may encrypt with a key before the key is replaced. Whichever of
+    /// the time and volume limits is reached first applies. A SecurityAssociation may override it.
     #[serde(default = "long::<4608000>")]
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: i64,
-    /// How many future keys every member holds beside the current one. If all key servers are lost, traffic continues for
-    /// about this many more lifetimes. An eviction replaces the future keys too.
+    /// Number of future keys that every member holds in addition to the current key. If all key
+    /// servers are lost, traffic continues for about this many more key lifetimes. An eviction also
+    /// replaces the future keys.
     #[serde(default = "int::<1>")]
     #[schemars(range(min = 0, max = 3))]
     pub prestaged_keys: i32,
-    /// Seconds between the arrival of a key that is to be used at once and its first use for sending, so that every
-    /// member can receive with it before anyone sends with it.
+    /// Seconds that a member waits before sending with a new key that takes effect immediately. The
+    /// delay lets all members install the key for receiving first.
     #[serde(default = "int::<5>")]
     #[schemars(range(min = 1, max = 60))]
     pub activation_delay_seconds: i32,
-    /// Seconds a replaced key is still accepted for receiving, so that packets in transit are not lost.
+    /// Seconds for which a replaced key is still accepted for receiving, so that packets in transit
+    /// are not lost.
     #[serde(default = "int::<15>")]
     #[schemars(range(min = 2, max = 120))]
     pub deactivation_delay_seconds: i32,
-    /// Bits of every packet's counter that name its sender. More bits allow more registrations before a new epoch of
-    /// keys is needed; fewer leave each sender more packets: 2 to the power of 64 less this number.
+    /// Number of bits of the 64-bit IV that hold the Sender-ID. More bits allow more registrations
+    /// before a new key epoch is needed. Fewer bits allow more packets per sender: 2^(64 -
+    /// `senderIDBits`).
     #[serde(default = "int::<24>", rename = "senderIDBits")]
     #[schemars(range(min = 8, max = 32), extend("enum" = [8, 12, 16, 24, 32]))]
     pub sender_id_bits: i32,

@@ -8,24 +8,25 @@ use super::super::field::only_when;
 use super::super::group_member::MemberPlacement;
 use super::super::pod_flow::LabelSelector;
 
-/// The rule for names of namespaces. They become patterns of the group's policy, in which `*` would match everything (C66).
+/// CEL rule that requires valid namespace names. The names become identity patterns in the group's
+/// policy, where `*` would match everything.
 const NAMES: (&str, &str) = (
     "self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))",
     "must be names of namespaces; to allow all, set `from` to 'All'",
 );
 
-/// The namespaces whose pods may join a group, besides its own.
+/// The namespaces whose pods may join a group, in addition to the group's own namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // C66
     validation = only_when("selector", "from", "Selector"),
     validation = only_when("names", "from", "Selector"),
     validation = Rule::new("self.from != 'Selector' || has(self.selector) || has(self.names)")
         .message("`selector` or `names` must be set when `from` is 'Selector'"),
 )]
 pub struct AllowedNamespaces {
-    /// `Same`: no other namespace. `Selector`: those that `names` lists or `selector` matches. `All`: every namespace.
+    /// `Same`: only the group's namespace. `Selector`: also the namespaces that `names` lists or
+    /// `selector` matches. `All`: every namespace.
     #[serde(default)]
     pub from: NamespacesFrom,
     /// Names of allowed namespaces.
@@ -33,22 +34,24 @@ pub struct AllowedNamespaces {
     #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Set, validation = NAMES)]
     pub names: Option<Vec<String>>,
-    /// Selects allowed namespaces by their labels. Everyone who may label a namespace can then join the group.
+    /// Selects allowed namespaces by label. Any user who can label a namespace can then add it to
+    /// the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a key. `Sidecar`: they may
-    /// use either placement. Sidecars that already run stay members until their certificates expire.
+    /// `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a
+    /// key. `Sidecar`: they may use either placement. Sidecars that already run stay members until
+    /// their certificates expire.
     #[serde(default)]
     pub placement: MemberPlacement,
 }
 
-/// How a group chooses the namespaces that it allows, as in Gateway API.
+/// Method for selecting a group's allowed namespaces, as in Gateway API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum NamespacesFrom {
     /// Only the group's namespace.
     #[default]
     Same,
-    /// Namespaces by name or by labels.
+    /// Namespaces selected by name or by label.
     Selector,
     /// Every namespace.
     All,

@@ -1,4 +1,4 @@
-//! Where the key servers' pods run: a bounded part of what a pod template offers.
+//! Scheduling and metadata of key server pods: a size-limited subset of the pod template fields.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +12,17 @@ use super::super::field::{StringMap, default_is_empty_object, exactly_when, int,
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PodMetadata {
-    /// Labels. Those the operator sets itself win.
+    /// Additional pod labels. Labels set by the operator take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "string_map::<32>")]
     pub labels: StringMap,
-    /// Annotations. Those the operator sets itself win.
+    /// Additional pod annotations. Annotations set by the operator take precedence.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "string_map::<32>")]
     pub annotations: StringMap,
 }
 
-/// Which nodes pods may run on, and how they are spread over them.
+/// Scheduling constraints: node selector, tolerations and topology spread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Placement {
@@ -35,7 +35,8 @@ pub struct Placement {
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub tolerations: Vec<Toleration>,
-    /// How evenly the key servers are spread over zones or nodes. Without an entry they are spread over nodes where possible.
+    /// Constraints for spreading the key servers across zones or nodes. By default, they are spread
+    /// across nodes where possible.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 4))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["topologyKey".into()]))]
@@ -45,70 +46,71 @@ pub struct Placement {
 /// A taint that pods tolerate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-// C40
 #[x_kube(validation = exactly_when("value", "operator", "Equal"))]
 pub struct Toleration {
-    /// Key of the taint; absent for any.
+    /// Key of the taint. If absent, all keys match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 316))]
     pub key: Option<String>,
-    /// `Exists`: any value. `Equal`: the value given.
+    /// `Exists`: matches any taint value. `Equal`: matches only `value`.
     #[serde(default)]
     pub operator: TolerationOperator,
-    /// Value of the taint. Set exactly when `operator` is 'Equal'.
+    /// Value of the taint. Must be set if and only if `operator` is 'Equal'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 63))]
     pub value: Option<String>,
-    /// `NoSchedule`, `PreferNoSchedule` or `NoExecute`; absent for all.
+    /// Taint effect to tolerate: `NoSchedule`, `PreferNoSchedule` or `NoExecute`. If absent, all
+    /// effects match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub effect: Option<TaintEffect>,
 }
 
 default_is_empty_object!(Toleration);
 
-/// How a toleration compares.
+/// Operator for matching a toleration against a taint's value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum TolerationOperator {
-    /// Any value.
+    /// Matches any taint value.
     #[default]
     Exists,
-    /// The value given.
+    /// Matches only the specified taint value.
     Equal,
 }
 
-/// Effect of the tolerated taints: `NoSchedule`, `PreferNoSchedule` or `NoExecute`; absent for all.
+/// Taint effect to tolerate: `NoSchedule`, `PreferNoSchedule` or `NoExecute`. If absent, all
+/// effects match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum TaintEffect {
     /// New pods are not scheduled.
     NoSchedule,
     /// New pods are scheduled elsewhere where possible.
     PreferNoSchedule,
-    /// Running pods are removed too.
+    /// New pods are not scheduled, and running pods are evicted.
     NoExecute,
 }
 
-/// How evenly pods are spread over one kind of place.
+/// A topology spread constraint for the key server pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TopologySpread {
-    /// Node label that names the place, such as `topology.kubernetes.io/zone`.
+    /// Node label that identifies the topology domain, such as `topology.kubernetes.io/zone`.
     #[schemars(length(min = 1, max = 316))]
     pub topology_key: String,
-    /// Largest allowed difference in the number of pods between two places.
+    /// Maximum difference in the number of pods between two topology domains.
     #[serde(default = "int::<1>")]
     #[schemars(range(min = 1, max = 8))]
     pub max_skew: i32,
-    /// What happens to a pod that would break the limit: `ScheduleAnyway` or `DoNotSchedule`.
+    /// Handling of a pod that would exceed `maxSkew`: `ScheduleAnyway` or `DoNotSchedule`.
     #[serde(default)]
     pub when_unsatisfiable: WhenUnsatisfiable,
 }
 
-/// What happens to a pod that cannot be spread.
+/// Handling of a pod that cannot satisfy a topology spread constraint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum WhenUnsatisfiable {
-    /// It runs where it can.
+    /// The pod is scheduled despite the constraint.
     #[default]
     ScheduleAnyway,
-    /// It waits.
+    /// The pod stays pending.
     DoNotSchedule,
 }

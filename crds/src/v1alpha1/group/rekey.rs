@@ -1,4 +1,4 @@
-//! How new keys reach the members: transport, repetition, acknowledgement, and the key that signs them.
+//! Rekey settings: transport, retransmission, acknowledgement and the signing key.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -6,35 +6,34 @@ use serde::{Deserialize, Serialize};
 
 use super::super::field::{SecretRef, default_is_empty_object, exactly_when, int};
 
-/// How new keys reach the members.
+/// Settings for delivering new keys to the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-// C2
 #[x_kube(validation = exactly_when("multicast", "transport", "Multicast"))]
 pub struct Rekey {
-    /// `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the same packet; the network
-    /// must support multicast, which pod networks rarely do.
+    /// `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the
+    /// same packet; the network must support multicast, which pod networks rarely do.
     #[serde(default)]
     pub transport: RekeyTransport,
-    /// Where multicast rekeys go. Set exactly when `transport` is 'Multicast'.
+    /// Destination of multicast rekeys. Must be set if and only if `transport` is 'Multicast'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multicast: Option<MulticastRekey>,
-    /// Seconds the key lives that protects the rekeys themselves (KEK).
+    /// Lifetime in seconds of the key encryption key (KEK), which protects rekey messages.
     #[serde(default = "int::<86400>")]
     #[schemars(range(min = 300, max = 86400))]
     pub kek_lifetime_seconds: i32,
-    /// How many seconds before a key's end its successor is on its way at the latest.
+    /// Minimum number of seconds before a key expires at which its replacement is sent.
     #[serde(default = "int::<120>")]
     #[schemars(range(min = 10, max = 3600))]
     pub lead_time_seconds: i32,
-    /// How often a rekey is repeated.
+    /// Retransmission of rekeys.
     #[serde(default)]
     pub retransmit: Retransmit,
     /// Unicast rekeys: batches, acknowledgements and retries.
     #[serde(default)]
     pub unicast: UnicastRekey,
-    /// Algorithm that signs rekeys, so that a member cannot impersonate the key server. `RSAPSS3072`: RSASSA-PSS with
-    /// SHA-256 and a key of 3072 bits. `Ed25519`: smaller and faster.
+    /// Algorithm that signs rekeys, so that a member cannot impersonate the key server.
+    /// `RSAPSS3072`: RSASSA-PSS with SHA-256 and a key of 3072 bits. `Ed25519`: smaller and faster.
     #[serde(default)]
     pub signature: RekeySignature,
     /// The key that signs rekeys.
@@ -43,7 +42,7 @@ pub struct Rekey {
 }
 
 impl Rekey {
-    /// Whether members take multicast rekeys from the key servers' addresses only.
+    /// Returns whether members accept multicast rekeys only from the key servers' addresses.
     #[must_use]
     pub fn is_source_specific(&self) -> bool {
         let multicast = self.multicast.as_ref();
@@ -53,23 +52,23 @@ impl Rekey {
 
 default_is_empty_object!(Rekey, Retransmit, UnicastRekey, SigningKey);
 
-/// How rekeys travel.
+/// Transport of rekey messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum RekeyTransport {
-    /// A copy to every member.
+    /// Each member receives its own copy of the rekey.
     #[default]
     Unicast,
-    /// One copy to a multicast address.
+    /// The rekey is sent to a multicast address.
     Multicast,
 }
 
-/// Where multicast rekeys go.
+/// Settings for multicast rekeys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MulticastRekey {
-    /// Multicast address the rekeys are sent to. A rule that leaves this address unencrypted is added automatically.
+    /// Multicast address the rekeys are sent to. A rule that leaves this address unencrypted is
+    /// added automatically.
     #[schemars(length(min = 2, max = 45))]
-    // C3
     #[x_kube(validation = (
         "isIP(self) && (ip(self).family() == 4 \
             ? cidr('224.0.0.0/4').containsIP(self) && !cidr('224.0.0.0/24').containsIP(self) \
@@ -80,54 +79,54 @@ pub struct MulticastRekey {
     #[serde(default = "int::<848>")]
     #[schemars(range(min = 1, max = 65535))]
     pub port: i32,
-    /// Network interface on which the key servers send rekeys; by default the one with their address. Members listen on all
-    /// protected interfaces.
+    /// Network interface on which the key servers send rekeys. Defaults to the interface that has
+    /// the key server's address. Members listen on all protected interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 15))]
     pub interface_name: Option<String>,
-    /// Routers a rekey may pass.
+    /// IP TTL or hop limit of rekey packets.
     #[serde(default = "int::<32>")]
     #[schemars(range(min = 1, max = 255))]
     pub hop_limit: i32,
-    /// Which senders members accept at this address. `Any`: all, since a rekey is signed. `KeyServers`: members join for
-    /// packets of the key servers only (source-specific multicast: IGMPv3, MLDv2).
+    /// Sources from which members accept multicast rekeys. `Any`: every source, since rekeys are
+    /// signed. `KeyServers`: only the key servers, using source-specific multicast (IGMPv3, MLDv2).
     #[serde(default)]
     pub sources: RekeySources,
 }
 
-/// From whom members take multicast rekeys.
+/// Sources from which members accept multicast rekeys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum RekeySources {
-    /// From anybody.
+    /// Any source address.
     #[default]
     Any,
-    /// From the key servers' addresses.
+    /// Only the key servers' addresses.
     KeyServers,
 }
 
-/// How often a rekey is repeated.
+/// Retransmission settings for rekeys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Retransmit {
-    /// Repetitions after the first copy.
+    /// Number of retransmissions after the initial rekey.
     #[serde(default = "int::<2>")]
     #[schemars(range(min = 0, max = 10))]
     pub attempts: i32,
-    /// Seconds between two copies.
+    /// Seconds between retransmissions.
     #[serde(default = "int::<10>")]
     #[schemars(range(min = 10, max = 60))]
     pub period_seconds: i32,
 }
 
-/// Pace and acknowledgement of unicast rekeys.
+/// Batching and acknowledgement of unicast rekeys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UnicastRekey {
-    /// Members that a rekey is sent to at a time.
+    /// Number of members per batch of a unicast rekey.
     #[serde(default = "int::<30>")]
     #[schemars(range(min = 1, max = 1000))]
     pub batch_size: i32,
-    /// Seconds a member has to acknowledge before the rekey is sent to it again.
+    /// Seconds to wait for a member's acknowledgement before retransmitting the rekey.
     #[serde(default = "int::<10>")]
     #[schemars(range(min = 1, max = 60))]
     pub acknowledgement_timeout_seconds: i32,
@@ -151,29 +150,28 @@ pub enum RekeySignature {
 /// The key that signs rekeys. All key servers of the group hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-// C26
 #[x_kube(validation = exactly_when("secretRef", "source", "Secret"))]
 pub struct SigningKey {
-    /// `Generated`: the key servers create it once and share it. `Secret`: you provide it.
+    /// Source of the signing key. `Generated`: the key servers generate the key once and share it.
+    /// `Secret`: you provide the key.
     #[serde(default)]
     pub source: SigningKeySource,
-    /// Secret with the key as encrypted PKCS#8. Set exactly when `source` is 'Secret'.
+    /// Secret with the key as encrypted PKCS#8. Must be set if and only if `source` is 'Secret'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
     /// Days after which a generated key is replaced; 0 replaces it only on request.
     #[serde(default)]
     #[schemars(range(min = 0, max = 730))]
-    // C27
     #[x_kube(validation = ("self == 0 || self >= 30", "`rotationPeriodDays` must be 0 or greater than or equal to 30"))]
     pub rotation_period_days: i32,
 }
 
-/// Where the signing key comes from.
+/// Source of the signing key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum SigningKeySource {
-    /// The key servers make it.
+    /// The key servers generate the key.
     #[default]
     Generated,
-    /// It is in a Secret.
+    /// The key is provided in a Secret.
     Secret,
 }

@@ -1,4 +1,4 @@
-//! What is known about a group; written by the operator only.
+//! Status of a GetVpnGroup, written only by the operator.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +15,30 @@ use super::super::migration::MigrationStatus;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GetVpnGroupStatus {
-    /// `metadata.generation` this status was computed for; -1 before the first time.
+    /// The `metadata.generation` this status was computed for; -1 before the first reconciliation.
     #[serde(default = "never_observed")]
     #[schemars(schema_with = "observed_generation")]
     pub observed_generation: i64,
-    /// Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
+    /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
+    /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
+    /// MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions")]
     pub conditions: Vec<Condition>,
-    /// The key servers.
+    /// Status of the key servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServersStatus>,
-    /// Numbers of members.
+    /// Member counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<MembersStatus>,
-    /// Numbers given to senders so that no two of them ever use the same counter under one key.
+    /// Usage of Sender-IDs, which ensure that no two senders use the same IV with the same key.
     #[serde(default, rename = "senderIDs", skip_serializing_if = "Option::is_none")]
     pub sender_ids: Option<SenderIdsStatus>,
-    /// The policy made from the group's SecurityAssociations.
+    /// Summary of the policy built from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// The step of the rules with networks, if the group has `migration`. All members take it together.
+    /// Migration progress of the CIDR-based rules, if the group has `migration`. All members
+    /// advance through these steps together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
@@ -44,27 +47,29 @@ pub struct GetVpnGroupStatus {
     /// The key that signs rekeys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKeyStatus>,
-    /// Which pods the group's GroupMembers choose, by one of the labels that each asks for, such as `app=web`, or by nothing for all
-    /// pods. The API server refuses such a pod when it has no sidecar.
+    /// Pod selectors of the group's GroupMembers, indexed by one label of each selector, such as
+    /// `app=web`. The empty key holds selectors that match all pods. The API server rejects a
+    /// matching pod that has no sidecar.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "by_label")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    /// Namespaces that take part: the group's own, and the allowed ones that have a GroupMember for it. Absent if the group
-    /// never had `allowedNamespaces`.
+    /// Participating namespaces: the group's own namespace, and each allowed namespace that has a
+    /// GroupMember for the group. Absent if the group never had `allowedNamespaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub namespaces: Option<Vec<String>>,
-    /// Evicted members. The operator evicts them again when the key servers have lost their state.
+    /// Evicted members. The operator reapplies these evictions if the key servers lose their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted: Option<EvictedStatus>,
-    /// Value of the annotation `getvpn.dev/rekey-requested-at` that was acted on last; a longer one is cut.
+    /// The most recently handled value of the annotation `getvpn.dev/rekey-requested-at`, truncated
+    /// if it is too long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub last_handled_rekey_request: Option<String>,
 }
 
-/// GroupMembers under one of their labels.
+/// Returns the schema of `podSelectors`: lists of GroupMember selectors, indexed by label.
 fn by_label(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -87,36 +92,38 @@ default_is_empty_object!(
     KeysStatus
 );
 
-/// Which pods a GroupMember chooses.
+/// The pod selector of a GroupMember.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberSelector {
     /// Name of the GroupMember.
     #[schemars(length(max = 253))]
     pub group_member: String,
-    /// The labels that its pods have; all pods without any.
+    /// Labels that a pod must have. If empty, all pods match.
     #[serde(default, skip_serializing_if = "StringMap::is_empty")]
     #[schemars(schema_with = "string_map::<64>")]
     pub match_labels: StringMap,
 }
 
-/// Who was evicted from a group, and may not register until they are admitted again.
+/// Identities that were evicted from a group and may not register until they are readmitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// Name of the state of the key servers that holds them, as in `keyServers.formation`.
+    /// ID of the key server cluster that holds these evictions, as in `keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// Epoch of the group's keys when the list was read. After a restore from snapshots, it differs or `keyGeneration` is lower.
+    /// Key epoch at the time the eviction list was read. After a restore from snapshots, the key
+    /// servers report a different epoch or a lower `keyGeneration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,
-    /// Generation of the group's keys when the list was read.
+    /// Key generation at the time the eviction list was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub key_generation: Option<i64>,
-    /// Their identities, such as `FQDN:web-0.shop.member.getvpn`; the subject of a certificate in DER.
+    /// The evicted identities, such as `FQDN:web-0.shop.member.getvpn`. Certificate subjects are in
+    /// DER.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000), inner(length(max = 1024)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -127,15 +134,15 @@ pub struct EvictedStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServersStatus {
-    /// Key servers that exist.
+    /// Number of key servers that exist.
     #[serde(default)]
     #[schemars(range(min = 0, max = 8))]
     pub replicas: i32,
-    /// Key servers that are ready.
+    /// Number of key servers that are ready.
     #[serde(default)]
     #[schemars(range(min = 0, max = 8))]
     pub ready: i32,
-    /// Ready and requested key servers, such as `3/3`.
+    /// Ready and desired key servers, such as `3/3`.
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub summary: String,
@@ -143,7 +150,7 @@ pub struct KeyServersStatus {
     #[serde(default)]
     #[schemars(length(max = 512))]
     pub selector: String,
-    /// Name of the key server that creates the keys.
+    /// Name of the primary key server, which generates the keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub primary: Option<String>,
@@ -151,15 +158,16 @@ pub struct KeyServersStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub term: Option<i64>,
-    /// Name of the state that the key servers share. It changes when all of them have lost their volumes.
+    /// ID of the key servers' Raft cluster. It changes if all key servers lose their volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub formation: Option<String>,
-    /// How often all of them lost their volumes and started over. Members then get new keys and drop the old ones.
+    /// Number of times that all key servers lost their volumes and bootstrapped a new cluster. Each
+    /// time, members get new keys and discard the old keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     #[schemars(range(min = 0, max = 2147483647))]
     pub formations_lost: i32,
-    /// Each key server.
+    /// Status of each key server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["ordinal".into()]))]
@@ -170,123 +178,123 @@ pub struct KeyServersStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerPeer {
-    /// The number at the end of its pod's name.
+    /// Ordinal of the key server: the number at the end of its pod's name.
     pub ordinal: Ordinal,
-    /// `Primary`, `Secondary` (votes), or `Learner` (does not vote).
+    /// Role of the key server: `Primary`, `Secondary` (Raft voter) or `Learner` (non-voter).
     pub role: KeyServerRole,
-    /// `Up`, `Down` or `Unknown`.
+    /// Reachability of the key server: `Up`, `Down` or `Unknown`.
     pub state: KeyServerState,
-    /// Address of its pod now; members are told when it changes.
+    /// Current IP address of the key server's pod. Members are notified when it changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 45))]
     pub address: Option<String>,
-    /// Version of its program.
+    /// Software version of the key server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub version: Option<String>,
-    /// Members that registered with it.
+    /// Number of members that registered with this key server.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub registered: i32,
 }
 
-/// Part a key server plays.
+/// Role of a key server in the Raft cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum KeyServerRole {
-    /// Makes the keys.
+    /// The Raft leader, which generates the keys.
     Primary,
-    /// Votes and can become primary.
+    /// A Raft voter that can become primary.
     Secondary,
-    /// Serves registrations, does not vote.
+    /// A non-voter that only serves registrations.
     Learner,
 }
 
-/// Whether a key server answers.
+/// Reachability of a key server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum KeyServerState {
-    /// It answers.
+    /// The key server responds.
     Up,
-    /// It does not.
+    /// The key server does not respond.
     Down,
-    /// Nobody could ask.
+    /// The key server's reachability could not be checked.
     Unknown,
 }
 
-/// Numbers of members.
+/// Member counts of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MembersStatus {
-    /// Members that hold the current keys.
+    /// Number of members that hold the current keys.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub registered: i32,
-    /// Members that should be registered.
+    /// Number of members that should be registered.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub expected: i32,
-    /// Members that run an older version.
+    /// Number of members that run an older version.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub outdated: i32,
-    /// Members that block traffic because they have no keys.
+    /// Number of members that block traffic because they have no keys.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub fail_closed_active: i32,
-    /// Registered of expected, such as `12/12`.
+    /// Registered and expected members, such as `12/12`.
     #[serde(default)]
     #[schemars(length(max = 32))]
     pub summary: String,
 }
 
-/// Use of the sender numbers.
+/// Usage of a group's Sender-IDs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SenderIdsStatus {
-    /// Numbers assigned in this epoch.
+    /// Number of Sender-IDs assigned in this epoch.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967296i64))]
     pub used: i64,
-    /// Available numbers.
+    /// Number of Sender-IDs available per epoch.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967296i64))]
     pub capacity: i64,
 }
 
-/// The policy in force.
+/// Summary of the active group policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyStatus {
-    /// Rules that encrypt, reverse rules included.
+    /// Number of Permit rules, including reverse rules.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub permit_rules: i32,
-    /// Security associations every member holds.
+    /// Number of security associations that each member holds.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub security_associations: i32,
-    /// Short name of this version of the policy; equal policies have equal names.
+    /// Short identifier of the policy. Equal policies have equal revisions.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub revision: String,
-    /// Rules that were added automatically, such as the one that leaves rekeys unencrypted.
+    /// Number of automatically added rules, such as the rule that exempts rekeys from encryption.
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub implicit_rules: i32,
 }
 
-/// The keys in force.
+/// Status of the group's active keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeysStatus {
-    /// Number of the current generation of keys.
+    /// Current key epoch.
     #[serde(default)]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: i64,
-    /// When keys were last sent.
+    /// Time of the last rekey.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time")]
     pub last_rekey_time: Option<Time>,
-    /// When keys will be sent next.
+    /// Time of the next scheduled rekey.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time")]
     pub next_rekey_time: Option<Time>,
@@ -296,17 +304,17 @@ pub struct KeysStatus {
     pub last_rekey_acknowledged: Option<String>,
 }
 
-/// The public side of the signing key.
+/// Public metadata of the signing key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SigningKeyStatus {
     /// SHA-256 of the public key.
     #[schemars(length(max = 128))]
     pub fingerprint: String,
-    /// Size of the key.
+    /// Size of the key in bits.
     #[schemars(range(min = 0, max = 4096))]
     pub bits: i32,
-    /// When the key was made.
+    /// Creation time of the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time")]
     pub created_time: Option<Time>,

@@ -1,16 +1,26 @@
-//! What tests run inside of pods: names, numbered packets, requests. Answers are one line of JSON.
+//! Network probe that tests run inside pods to generate DNS, UDP and HTTP traffic. Prints the
+//! result as one line of JSON.
 //!
 //! ```text
-//! probe resolve NAME                         addresses, by the C library's resolver
-//! probe resolve-rate NAME SECONDS            how often a name is resolved in that time, one after the other
-//! probe udp-serve PORT                       sends every datagram back
-//! probe udp-stream HOST:PORT RATE SECONDS [SIZE]   numbered datagrams to `udp-serve`, and what came back; ends before
-//!                                            its time when there is a file /tmp/enough
-//! probe multicast-count GROUP PORT COUNT     waits for that many numbered datagrams to a multicast group
-//! probe multicast-stream GROUP:PORT RATE SECONDS   numbered datagrams to a multicast group; ends as `udp-stream` does
-//! probe tcp-serve PORT                       answers HTTP with its host name and the caller's address
-//! probe tcp-get HOST:PORT COUNT              that many requests, each on a connection of its own
+//! probe resolve NAME
+//!     Resolves NAME with the libc resolver.
+//! probe resolve-rate NAME SECONDS
+//!     Measures the rate of sequential lookups.
+//! probe udp-serve PORT
+//!     Echoes every datagram.
+//! probe udp-stream HOST:PORT RATE SECONDS [SIZE]
+//!     Sends numbered datagrams to `udp-serve` and counts the echoes.
+//! probe multicast-count GROUP PORT COUNT
+//!     Waits for COUNT numbered datagrams on a multicast group.
+//! probe multicast-stream GROUP:PORT RATE SECONDS
+//!     Sends numbered datagrams to a multicast group.
+//! probe tcp-serve PORT
+//!     Responds to HTTP requests with the host name and the client address.
+//! probe tcp-get HOST:PORT COUNT
+//!     Sends COUNT HTTP requests, each on a new connection.
 //! ```
+//!
+//! Both stream commands stop early if the file `/tmp/enough` exists.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -22,12 +32,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// How long an answer may take: a busy machine may stand still for seconds, and what TCP repeats comes later still.
+/// Response timeout. A busy host can stall for seconds, and TCP retransmissions add further delay.
 const ANSWER: Duration = Duration::from_secs(20);
-/// By how much a stream may be late and still make up for it. What a pause of the machine has held up for longer is sent
-/// later: all at once it would not fit into the buffers of the sockets.
+/// Maximum delay that the sender makes up for with a burst. A longer stall shifts the send schedule
+/// instead, because a larger burst would overflow the socket buffers.
 const LATE: Duration = Duration::from_millis(100);
-/// The file that ends a stream.
+/// File that a test creates to stop a stream early.
 const ENOUGH: &str = "/tmp/enough";
 
 fn main() -> ExitCode {
@@ -69,7 +79,7 @@ fn address_of(place: &str) -> io::Result<SocketAddr> {
     first.ok_or_else(|| io::Error::other("no address"))
 }
 
-/// The number that a datagram begins with.
+/// Parses the sequence number at the start of `datagram`.
 fn index_of(datagram: &[u8]) -> Option<u64> {
     datagram.first_chunk().copied().map(u64::from_be_bytes)
 }
@@ -102,7 +112,8 @@ fn udp_serve(port: &str) -> io::Result<Value> {
     let mut room = [0u8; 65_536];
     loop {
         let (length, from) = socket.recv_from(&mut room)?;
-        // An error of an earlier datagram (nobody listens there any more) must not end the server.
+        // Ignore send errors, so that an error from an earlier datagram to a closed port does not
+        // stop the server.
         let _ = socket.send_to(room.get(..length).unwrap_or_default(), from);
     }
 }
@@ -115,7 +126,7 @@ fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Val
     socket.connect(to)?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
     let planned = (f64::from(rate) * seconds) as u64;
-    // What is sent in the end: less when somebody has enough.
+    // The number of datagrams actually sent is lower than planned if the stop file appears.
     let total = AtomicU64::new(planned);
     let ended = OnceLock::new();
     let receiver = socket.try_clone()?;
@@ -132,7 +143,7 @@ fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Val
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             start += due.elapsed().saturating_sub(LATE);
             datagram[..8].copy_from_slice(&index.to_be_bytes());
-            // A refusal of this packet is a loss of this packet, and counted as such.
+            // A failed send is counted as a lost packet.
             let _ = socket.send(&datagram);
         }
         ended.get_or_init(Instant::now);
@@ -149,8 +160,9 @@ fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Val
     }))
 }
 
-/// How many different datagrams came back, and the longest time without one. Nothing is waited for any more when no answer
-/// came for a while since the last datagram, which was sent when `ended` says.
+/// Receives echoes and returns the number of distinct datagrams and the longest gap between them.
+///
+/// Once the sender has set `finished_at`, gives up after `RESPONSE_TIMEOUT` without an echo.
 fn receive(socket: &UdpSocket, total: &AtomicU64, ended: &OnceLock<Instant>) -> (u64, Duration) {
     let mut seen = vec![false; usize::try_from(total.load(Ordering::Relaxed)).unwrap_or(0)];
     let (mut arrived, mut longest, mut last) = (0, Duration::ZERO, Instant::now());

@@ -1,4 +1,5 @@
-//! Simulated node agents. They make the requests of real agents and their members, with the same client, and apply nothing.
+//! Simulated node agents. They send the same requests as real agents and their members, using the
+//! production client, but do not apply the responses.
 
 use std::io;
 use std::time::Duration;
@@ -20,16 +21,16 @@ use tokio::task::JoinSet;
 use super::objects::{Pod, Population};
 use crate::cluster::{Cluster, NODES, SYSTEM};
 
-/// The members start over this time, and report their flows at this interval.
+/// The interval between a member's flow reports. Member startup is also spread over this period.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// A member on a node waits this long for a new configuration before it asks again.
+/// The timeout of a member's long poll for a new configuration.
 const POLL_TIMEOUT: Duration = Duration::from_secs(MOST_WAIT_SECONDS as u64);
 
-/// The running agents, by node. If one request fails, all of them stop.
+/// The running simulated agents, indexed by node. All agents stop if any request fails.
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
 
 impl Agents {
-    /// Tells the operator that a pod's member has started or stopped.
+    /// Notifies the operator that a pod's member has started or stopped.
     pub(super) fn announce(&self, pod: &Pod, runs: bool) -> Result<()> {
         let request = if runs {
             join(pod, false)
@@ -51,7 +52,8 @@ fn join(pod: &Pod, confirmed: bool) -> Request {
     })
 }
 
-/// Starts the agents in the network of a real node. It returns when their members have started and settled.
+/// Starts the agents in the network namespace of a real node. Returns once their members have
+/// started and reached a steady state.
 pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents> {
     let files = cluster.json(&["-n", SYSTEM, "configmap", crds::pod::ENROLMENT_CONFIG_MAP])?;
     let executor = tokio::runtime::Builder::new_current_thread()
@@ -88,7 +90,8 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
         agents.push((sender, directory));
     }
     let network = e2e_cluster::names::of(&cluster.place, NODES[0]);
-    // It is removed at the end of the run.
+    // This directory is removed at the end of the run. If it still exists when a task exits, the
+    // exit was unexpected.
     let files = agents[0].1.path().to_owned();
     std::thread::spawn(move || {
         let ended = inside(&network, || Ok(executor.block_on(tasks.join_next())));
@@ -162,7 +165,8 @@ async fn poll_configuration(operator: Operator, pod: Pod, delay: Duration) -> Re
     };
     let mut request = WatchRequest {
         revision: String::new(),
-        // The first waits differ, so that the requests are spread as in a cluster that has run for a while.
+        // Stagger the first long polls, so that requests are spread out as in a long-running
+        // cluster.
         wait_seconds: 1 + delay.subsec_millis() * MOST_WAIT_SECONDS / 1000,
         report,
     };

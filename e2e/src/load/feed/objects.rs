@@ -1,4 +1,4 @@
-//! The objects of simulated nodes and pods.
+//! Creates the Kubernetes objects for simulated nodes and pods.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -24,13 +24,13 @@ pub(super) struct Pod {
     pub(super) name: PodName,
     pub(super) address: Ipv4Addr,
     pub(super) node: usize,
-    /// Its number within its namespace.
+    /// The pod's index within its namespace.
     number: u32,
 }
 
 pub(super) struct Population {
     pub(super) pods: Vec<Pod>,
-    /// The token of each node's agent.
+    /// The service account token of each node's agent.
     pub(super) tokens: Vec<String>,
 }
 
@@ -41,7 +41,7 @@ impl Population {
         let tokens = tokens.buffered(PARALLEL_REQUESTS).try_collect().await?;
         let pods = stream::iter(0..namespaces).map(|number| fill_namespace(client, number, nodes));
         let mut pods: Vec<Pod> = pods.buffered(PARALLEL_REQUESTS).try_concat().await?;
-        // Consecutive pods are in different namespaces.
+        // Interleave the pods so that consecutive pods are in different namespaces.
         pods.sort_by_key(|pod| pod.number);
         Ok(Self { pods, tokens })
     }
@@ -52,7 +52,8 @@ impl Population {
 }
 
 impl Pod {
-    /// Changes the pod's phase and its endpoint, as the kubelet and the EndpointSlice controller would.
+    /// Changes the pod's phase and its endpoint, as the kubelet and the EndpointSlice controller
+    /// would.
     pub(super) async fn set_running(&self, client: &Client, runs: bool) -> Result<()> {
         let PodName {
             namespace, name, ..
@@ -87,7 +88,8 @@ fn slices(namespace: &str) -> Request {
     ))
 }
 
-/// Repeats an attempt while controllers and the operator catch up.
+/// Retries `attempt` until it succeeds or times out, giving the controllers and the operator time
+/// to catch up.
 async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -135,7 +137,8 @@ pub(super) async fn protected_namespace(client: &Client, name: &str) -> Result<V
     create(client, Request::new("/api/v1/namespaces"), object).await
 }
 
-/// Creates a node, marks the pod of its agent as running, and returns a token of that pod.
+/// Creates a node, marks its agent pod as running, and returns a service account token bound to
+/// that pod.
 async fn create_node(client: &Client, number: u32) -> Result<String> {
     let name = format!("load-{number}");
     let node = json!({ "metadata": { "name": name }, "status": { "capacity": { "cpu": "64", "memory": "64Gi", "pods": "110" } } });
@@ -217,7 +220,8 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<P
     }
     for (service, pods) in pods.chunks(PODS_PER_SERVICE as usize).enumerate() {
         let name = format!("app-{service}");
-        // With these two labels, kube-proxy ignores the objects. It would compete for the CPUs.
+        // The last two labels make kube-proxy ignore these objects, so that it does not compete for
+        // CPU time.
         let labels = json!({
             "kubernetes.io/service-name": name,
             "service.kubernetes.io/service-proxy-name": "none",

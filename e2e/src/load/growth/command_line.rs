@@ -1,4 +1,4 @@
-//! What large files cost the command line.
+//! Measures the CPU time that `kubectl-getvpn` needs for large input files.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -11,7 +11,8 @@ use nix::sys::time::TimeValLike as _;
 
 use super::{members, resources};
 
-/// Shows what it costs to read so many objects, and to import an access list of so many lines.
+/// Prints the CPU time for reading increasing numbers of objects and for importing increasingly
+/// long ACLs.
 pub(super) fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("file");
@@ -43,7 +44,7 @@ pub(super) fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
     Ok(())
 }
 
-/// Processor time of all programs that this process ran to their end.
+/// Returns the total CPU time of this process's exited children.
 fn processor_of_children() -> Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let used = usage.user_time() + usage.system_time();
@@ -52,7 +53,7 @@ fn processor_of_children() -> Result<Duration> {
     ))
 }
 
-/// A router's configuration with a list of so many lines.
+/// Generates a Cisco IOS configuration with an ACL of `lines` entries.
 fn access_list(lines: usize) -> String {
     let mut text = "hostname ks
 crypto gdoi group G

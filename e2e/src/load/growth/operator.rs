@@ -1,4 +1,5 @@
-//! What GroupMembers and pods cost the operator and whoever makes a pod, on the cluster that runs. Its pods are on no node.
+//! Measures how operator resource usage and pod creation latency scale with GroupMembers and pods
+//! on the running cluster. The test pods are never scheduled.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -8,20 +9,20 @@ use anyhow::{Context, Result};
 use crate::cluster::{Cluster, Namespace, group, member_pod, pod_process};
 use crate::load::process::Usage;
 
-/// GroupMembers in the namespace.
+/// The numbers of GroupMembers per namespace to measure.
 const MEMBERS: [usize; 4] = [1, 10, 100, 1_000];
-/// Pods in it while nothing changes.
+/// The number of pods in the namespace during the idle measurement.
 const PODS: usize = 339;
-/// Pods that are made to see how long one takes, and how often.
+/// The batch size and number of batches used to measure pod creation latency.
 const MADE: usize = 10;
 const SERIES: usize = 7;
-/// Changes of one object, one right after the other.
+/// The number of back-to-back updates to one object.
 const BURST: usize = 100;
-/// How long the operator is watched while nothing changes, and how long it may work before.
+/// The duration over which the idle operator's CPU usage is measured.
 const IDLE: Duration = Duration::from_secs(20);
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Measures a namespace of each size, and shows each line of the table as soon as it is known.
+/// Measures a namespace of each size, passing each table row to `print_row` as soon as it is ready.
 pub fn run(mut show: impl FnMut(&str)) -> Result<()> {
     let cluster = Cluster::running()?;
     show(
@@ -90,7 +91,7 @@ fn namespace(cluster: &Cluster, count: usize) -> Result<String> {
     ))
 }
 
-/// The processes of all operators.
+/// Returns the PIDs of all operator replicas.
 fn operators(cluster: &Cluster) -> Result<Vec<u32>> {
     let pods = cluster.operators()?;
     let ids = pods.iter().map(|pod| {
@@ -100,7 +101,7 @@ fn operators(cluster: &Cluster) -> Result<Vec<u32>> {
     ids.collect()
 }
 
-/// Waits until the operators have done what there was to do.
+/// Waits until the operators use less than 5 % of a CPU.
 fn settled(usage: &impl Fn() -> Result<Usage>) -> Result<()> {
     let step = Duration::from_secs(3);
     let mut before = usage()?.processor;
@@ -112,7 +113,7 @@ fn settled(usage: &impl Fn() -> Result<Usage>) -> Result<()> {
     })
 }
 
-/// Pods of the group that no node takes.
+/// Returns the YAML for `count` member pods that cannot be scheduled on any node.
 fn pods(count: usize, mark: &str) -> String {
     let mut text = String::new();
     for number in 0..count {
@@ -125,7 +126,7 @@ fn pods(count: usize, mark: &str) -> String {
     text
 }
 
-/// The group with another description.
+/// Returns the group's YAML with a description that includes `number`.
 fn changed(number: usize) -> String {
     let all = group("wan", 1);
     let (group, _) = all.split_once("---\n").unwrap_or_default();

@@ -1,5 +1,5 @@
-//! A day of a group that encrypts everything but what an explicit deny names, with keys that live as long as usual and
-//! the accidents of a day.
+//! A 24-hour scenario with production-scale key lifetimes and typical failures. The group encrypts
+//! all traffic except an explicit deny.
 
 use std::time::Duration;
 
@@ -10,18 +10,17 @@ use crate::sim::plant::Plant;
 use crate::sim::policy::everything;
 use crate::sim::{HOUR, Report};
 
-/// How long it takes.
+/// The simulated duration of the scenario.
 const DAY: Duration = HOUR.saturating_mul(24);
-/// Key servers.
+/// The number of key servers in the scenario.
 const SERVERS: usize = 3;
-/// Time between two packets of a member.
+/// The interval between a member's application packets.
 const PAUSE: Duration = Duration::from_secs(3);
-/// How fast the clocks of the members run, in microseconds a second. The clocks of two machines are seldom further
-/// apart.
+/// The members' clock rates in microseconds per second. Real clocks rarely differ by more.
 const CLOCKS: [u64; 4] = [1_000_000, 1_000_060, 999_950, 1_000_100];
 
 impl World {
-    /// A world that sees one day.
+    /// Runs the 24-hour scenario for `seed`.
     pub(in crate::sim) fn day(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
         let mut world = Self::calm(seed, plant, SERVERS, CLOCKS.len());
         world.schedule = Schedule::day(world.start, SERVERS);

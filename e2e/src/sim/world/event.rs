@@ -1,4 +1,5 @@
-//! One event in a world whose keys live for long, so that no rekey on schedule sets right what it did.
+//! Scenarios with a single disruption. Keys are long-lived, so that a scheduled rekey cannot mask a
+//! failure to recover.
 
 use crds::member_config::FailureMode;
 use std::time::Duration;
@@ -13,11 +14,12 @@ use crate::sim::audit::{Broken, Rule, Violation};
 use crate::sim::faults::Fault;
 use crate::sim::policy::everything;
 
-/// How long the group runs before: the last rekey is delivered.
+/// The time that the group runs before the disruption, long enough for the last rekey to be
+/// delivered.
 const BEFORE: Duration = Duration::from_secs(100);
-/// How long a member may take to get keys when it starts.
+/// The time allowed for a restarted member to get keys.
 const SERVED: Duration = Duration::from_secs(15);
-/// How long everything may take to be in order afterwards.
+/// The time allowed for convergence after the disruption.
 const HEALED: Duration = Duration::from_secs(20);
 
 impl World {

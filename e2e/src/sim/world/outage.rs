@@ -1,4 +1,4 @@
-//! One outage of key servers, from its beginning to the time when everything is in order again.
+//! Scenarios that cover one key server outage and the recovery from it.
 
 use crds::member_config::FailureMode;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::sim::policy::policy;
 use crate::sim::server::Server;
 use crate::sim::{Outage, Survived};
 
-/// Three lives of a key.
+/// The duration of the outage: three TEK lifetimes.
 const LASTS: Duration = Duration::from_secs(90);
-/// How long a key server may take to notice that it is alone.
+/// The time allowed for a key server to detect that it has lost quorum.
 const NOTICED: Duration = Duration::from_secs(5);
-/// How long a member that starts meanwhile may take to get keys.
+/// The time allowed for a member that restarts during the outage to get keys.
 const SERVED: Duration = Duration::from_secs(15);
-/// How long everything may take to be in order afterwards.
+/// The time allowed for convergence after the outage.
 const HEALED: Duration = Duration::from_secs(30);
 
 impl World {
@@ -34,7 +34,8 @@ impl World {
 
     fn outlive(&mut self, outage: Outage) -> Result<Survived, Broken> {
         let mut policy = policy(&mut self.chance);
-        // Groups with short ones cannot spare any for an outage.
+        // Use long Sender-IDs, because a group with short Sender-IDs cannot reserve any for
+        // registrations without a quorum.
         policy.sender_id_bits = 24;
         self.set_up(policy)?;
         self.come_to_order(HEALED, Duration::from_millis(500))?;
@@ -54,7 +55,8 @@ impl World {
         self.run_until(self.now + NOTICED)?;
         let applied: Vec<usize> = left.iter().map(|one| self.servers[*one].applied).collect();
 
-        // One that starts again early gets the keys that exist; one that does so late finds none, and must come back.
+        // A member that restarts early in the outage gets the existing keys. A member that restarts
+        // after they have expired gets none and must retry.
         self.sites[4].restart(FailureMode::FailClosed, self.now);
         self.run_until(self.now + SERVED)?;
         let served = self.sites[4].sealing_spi(self.now);
@@ -82,14 +84,15 @@ impl World {
         })
     }
 
-    /// Rekeys that whoever is ahead knows of.
+    /// Returns the highest rekey generation on any key server.
     fn rekeys(&self) -> u64 {
         let all = self.servers.iter();
         let statuses = all.filter_map(|server| server.group_status(self.now));
         statuses.map(|status| status.generation).max().unwrap_or(0)
     }
 
-    /// Who has no quorum says so and changes nothing, and at most one leads.
+    /// Checks that the key servers in `minority` report `NoQuorum` and apply no entries, and that
+    /// there is at most one primary.
     fn check_alone(&self, left: &[usize], applied: &[usize]) -> Result<(), Broken> {
         for (one, applied) in left.iter().zip(applied) {
             let server = &self.servers[*one];

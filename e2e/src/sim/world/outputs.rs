@@ -1,4 +1,5 @@
-//! What key servers and members want done: datagrams, commands, keys.
+//! Processes the outputs of key servers and members: datagrams, proposed commands and keys to
+//! install.
 
 use std::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::sim::server::{self, ed25519_key};
 use crate::sim::site;
 
 impl World {
-    /// Carries everything that happens without time passing.
+    /// Processes the outputs of all hosts until none remain, without advancing time.
     pub(super) fn settle(&mut self) -> Result<(), Broken> {
         loop {
             let mut quiet = true;
@@ -38,11 +39,11 @@ impl World {
         }
     }
 
-    /// Passes what the consensus reports to its key server.
+    /// Delivers a consensus event to the affected key server.
     pub(super) fn tell(&mut self, news: News) {
         match news {
             News::Role(number, role, term) => {
-                // A machine that stands still is told when it goes on; by then there is other news.
+                // Skip a frozen key server. It receives an up-to-date role when it resumes.
                 if self.servers[number].acts(self.now) && self.alone != Some(number) {
                     self.say(|| format!("ks-{number} becomes {role:?} of term {term}"));
                     self.note("role", format!("{number} {role:?}").as_bytes());
@@ -96,7 +97,8 @@ impl World {
                 let (group, key) = (GROUP.to_owned(), ed25519_key(&mut self.entropy));
                 let now = self.servers[number].shows(self.now);
                 let core = &mut self.servers[number].core;
-                // When it is not needed any more, it is refused.
+                // Ignore the error, because the key server rejects a signing key that it no longer
+                // needs.
                 let _ = core.handle_signing_key(now, group_id, group, key, &mut self.entropy);
             }
         }
@@ -106,7 +108,8 @@ impl World {
         Ok(progress)
     }
 
-    /// Lets a key server know when those it speaks with hold what it waits for.
+    /// Notifies a key server once all its reachable peers have stored the log index that it is
+    /// waiting for. Returns whether it was notified.
     fn tell_replicated(&mut self, number: usize) -> bool {
         let Some(index) = self.servers[number].core.awaits_replication() else {
             return false;
@@ -130,7 +133,8 @@ impl World {
             let index = server.applied;
             let outcome = server.apply(self.now, command, &mut self.entropy);
             if self.plant == Some(Plant::RepeatedMessageId) {
-                // What went on alone believes that this is committed; so does the judge.
+                // The split-brain key server treats this entry as committed, so record it as
+                // committed in the checker too.
                 let fork = 1_000_000 + index;
                 self.audit.forked(fork, command, &outcome, self.now)?;
             }
@@ -162,7 +166,7 @@ impl World {
         self.seen.resent_by_another += u64::from(first != number);
     }
 
-    /// Applies what a key server knows to be committed.
+    /// Applies the entries that a key server knows are committed. Returns whether there were any.
     fn apply(&mut self, number: usize) -> Result<bool, Broken> {
         let mut progress = false;
         while self.alone != Some(number)
@@ -261,7 +265,8 @@ impl World {
     }
 }
 
-/// The SPIs, each with its times in seconds from `now`.
+/// Formats each SA's SPI with its activation, end-of-sending and deletion times, in seconds from
+/// `now`.
 fn keys(plane: &DataPlane, now: Instant) -> String {
     let from_now = |at: Instant| {
         let later = at.saturating_duration_since(now).as_secs_f64();

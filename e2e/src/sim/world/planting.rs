@@ -1,4 +1,4 @@
-//! Puts the defect of [`Plant`] into the world once its time has come.
+//! Activates an [`InjectedBug`] at its scheduled time.
 
 use crds::member_config::FailureMode;
 use keyserver_core::server::Role;
@@ -9,7 +9,7 @@ use crate::sim::faults::Fault;
 use crate::sim::plant::Plant;
 
 impl World {
-    /// Puts the planted defect into the world once its time has come.
+    /// Activates the injected bug, if any, once the activation delay has passed.
     pub(super) fn plant(&mut self) -> Result<(), Broken> {
         let Some(plant) = self.plant.filter(|_| self.now >= self.start + PLANTED) else {
             return Ok(());
@@ -67,7 +67,7 @@ impl World {
         Ok(())
     }
 
-    /// Gives a member that was evicted what another one has.
+    /// Simulates leaking another member's keys to an evicted member.
     fn feed_evicted(&mut self) -> Result<(), Broken> {
         if !self.planted {
             let before = self.evicted.len();
@@ -81,7 +81,8 @@ impl World {
         let Some(evicted) = asked.find(|site| self.audit.is_evicted(*site)) else {
             return Ok(());
         };
-        // Only what is newer than its eviction: what it had before is its own.
+        // Keep only keys created after the eviction, because the member holds the earlier keys
+        // legitimately.
         plane
             .associations
             .retain(|association| self.audit.is_newer(evicted, association));

@@ -1,4 +1,4 @@
-//! Backups of the key servers' disks, and the consequences of restoring them.
+//! Simulates backup and restore of the key servers' disks.
 
 use keyserver_core::server::AdminRequest;
 
@@ -21,7 +21,7 @@ impl World {
         }
     }
 
-    /// Starts `count` key servers, counted from `first`, from the backup.
+    /// Restarts `count` key servers from the backup, starting at index `first`.
     pub(super) fn restore(&mut self, first: usize, count: usize) {
         if self.backup.is_empty() {
             return;
@@ -33,7 +33,8 @@ impl World {
             _ => &mut self.seen.two_restored,
         } += 1;
         let restored = (first..first + count).map(|number| number % servers);
-        // They stop together, so none starts while another of them still leads.
+        // The restored key servers stop simultaneously, so depose the leader first if it is among
+        // them.
         let leader = &mut self.consensus.leader;
         leader.take_if(|leader| restored.clone().any(|number| number == *leader));
         for number in restored {
@@ -48,7 +49,8 @@ impl World {
     pub(super) fn truncate(&mut self, length: usize) {
         self.say(|| format!("the log continues after entry {length}"));
         self.audit.truncated(length);
-        // The simulation keeps one log. A key server that has applied the removed entries keeps them in a snapshot.
+        // The simulation has only one shared log, so a diverged key server must preserve the
+        // removed entries in a snapshot.
         for (server, copy) in self.servers.iter_mut().zip(&self.consensus.copies) {
             if copy.diverged {
                 server.save();
@@ -59,7 +61,8 @@ impl World {
         }
     }
 
-    /// Makes a key server discard its log and join the restored ones.
+    /// Discards a diverged key server's log and restarts it, so that it joins the restored key
+    /// servers.
     pub(super) fn rejoin(&mut self, number: usize) {
         self.say(|| format!("ks-{number} discards its log"));
         self.seen.diverged += 1;
@@ -68,7 +71,8 @@ impl World {
         self.restart(number);
     }
 
-    /// Repeats the evictions that no key server knows any more, as the operator does. The key servers must repeat all others.
+    /// Resubmits the evictions that every key server has lost, as the operator does. The key
+    /// servers must reapply any other lost evictions themselves.
     pub(super) fn repeat_unknown_evictions(&mut self) {
         for site in self.audit.lost_evictions.clone() {
             if !self.servers.iter().any(|server| has_evicted(server, site)) {

@@ -1,4 +1,4 @@
-//! What arrives, and the packets of the applications.
+//! Delivers datagrams to their hosts and generates application traffic.
 
 use gm_core::drop_reason::DropReason;
 
@@ -9,7 +9,7 @@ use crate::sim::plant::Plant;
 use crate::sim::policy::{DENIED_PORT, PROTECTED_PORT};
 use crate::sim::site::Fate;
 
-/// Of so many packets one is of those that an explicit deny leaves unencrypted.
+/// One in this many packets matches the explicit deny rule and is sent unencrypted.
 const DENIED_ONE_IN: u64 = 16;
 
 impl World {
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// Every member sends a packet to another one.
+    /// Sends one packet from each running member to a random other member.
     pub(super) fn traffic(&mut self) -> Result<(), Broken> {
         for from in 0..self.sites.len() {
             let to = (from + 1 + self.chance.below(self.sites.len() - 1)) % self.sites.len();

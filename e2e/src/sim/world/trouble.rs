@@ -1,4 +1,4 @@
-//! What goes wrong.
+//! Applies faults to the simulation.
 
 use crds::member_config::FailureMode;
 use keyserver_core::server::{AdminRequest, Role};
@@ -47,7 +47,8 @@ impl World {
                 }
             }
             Fault::LoseDisk(number) => {
-                // One at a time, and never one without which the rest are too few: that is a restore, not an accident.
+                // Lose only one disk at a time, and only if the other key servers still form a
+                // quorum. A larger loss would require a restore.
                 let all_vote = self.consensus.copies.iter().all(|copy| copy.votes);
                 if self.servers.len() >= 3 && all_vote {
                     self.seen.disks_lost += 1;
@@ -69,8 +70,9 @@ impl World {
                 }
             }
             Fault::Clock(number, milliseconds) => {
-                // Never back: how long nobody ran is known from wall clocks alone, and one that was set back while all
-                // key servers were down makes keys live longer by that much. That is a documented limit.
+                // Never move the clock backwards. Key servers derive the length of a total outage
+                // from their wall clocks, so setting a clock back during one extends key lifetimes
+                // by that amount. This is a documented limitation.
                 let ahead = &mut self.servers[number].clock_ahead;
                 *ahead = milliseconds.max(*ahead);
             }
@@ -99,7 +101,7 @@ impl World {
                     group: GROUP.to_owned(),
                     member,
                 };
-                // Two members at least must be left to talk.
+                // Keep at least two members in the group, so that they can exchange traffic.
                 if self.evicted.len() + 3 <= self.sites.len()
                     && !self.evicted.contains(&number)
                     && self.ask(request)
@@ -110,7 +112,7 @@ impl World {
         }
     }
 
-    /// An administrator asks whoever leads; whether the request was taken.
+    /// Sends an admin request to the primary and returns whether it was accepted.
     pub(super) fn ask(&mut self, request: AdminRequest) -> bool {
         let Some(leader) = self.acting_leader() else {
             return false;

@@ -1,4 +1,4 @@
-//! An authority and certificates for phase 1, made by a library that is not ours.
+//! A test CA and phase 1 certificates, generated independently with `rcgen`.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use rcgen::{
     RsaKeySize, date_time_ymd,
 };
 
-/// 2026-07-01 00:00 UTC, in seconds.
+/// 2026-07-01 00:00 UTC as Unix time in seconds.
 pub const NOW: u64 = 1_782_864_000;
 
 pub fn rsa_key() -> KeyPair {
@@ -30,7 +30,8 @@ impl Authority {
         Self(CertifiedIssuer::self_signed(parameters, key).expect("a certificate"))
     }
 
-    /// A certificate of `key` for a host name or an address, which ends `seconds` after [`NOW`].
+    /// Issues a certificate for `key` and a host name or IP address. It expires `seconds` after
+    /// [`NOW`].
     pub fn issue(&self, name: &str, key: &KeyPair, seconds: u64) -> rcgen::Certificate {
         let mut parameters = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         parameters.distinguished_name = rcgen::DistinguishedName::new();
@@ -40,7 +41,8 @@ impl Authority {
         parameters.signed_by(key, &self.0).expect("a certificate")
     }
 
-    /// One that trusts this authority, claims `identity`, shows `certificate` and signs with `key`.
+    /// Creates credentials that trust this CA, claim `identity`, present `certificate` and sign
+    /// with `key`.
     pub fn trusted_by(
         &self,
         identity: Identification,
@@ -57,7 +59,7 @@ impl Authority {
         Credentials::new(identity, &own, key).expect("an RSA key")
     }
 
-    /// What `name` needs to prove itself for `seconds`.
+    /// Issues credentials for `name` that expire `seconds` after [`NOW`].
     pub fn credentials(&self, name: &str, seconds: u64) -> Credentials {
         let key = rsa_key();
         let identity = name.parse();

@@ -1,5 +1,5 @@
-//! Tests that measure latency, or loss of many packets a second, or look at everything twice a second. They run one at a time: what others do on the machine must not
-//! be taken for ours.
+//! Tests that measure latency or packet loss at high rates, or that scrape all processes twice a
+//! second. They run one at a time, so that load from other tests does not distort the results.
 
 mod netns_alerts;
 mod netns_group;

@@ -1,4 +1,5 @@
-//! The alerts of the chart on a real Prometheus: each fires for its cause, and no other with it.
+//! Runs the chart's alerts on a real Prometheus, and checks that each fault fires only the expected
+//! alerts.
 
 use std::process::{Child, Command, Stdio};
 
@@ -7,7 +8,7 @@ use e2e::rig::{Rig, example};
 
 use crate::support::prometheus::Prometheus;
 
-/// Somebody outside of the group who sends to a member unencrypted, until it is dropped.
+/// A `ping` process outside the group that sends plaintext to a member. It is killed on drop.
 struct Clear(Child);
 
 impl Clear {
@@ -24,7 +25,7 @@ impl Clear {
 
 impl Drop for Clear {
     fn drop(&mut self) {
-        // It ends by itself only when it cannot send.
+        // Ignore errors, because `ping` has already exited if it could not send.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -33,21 +34,22 @@ impl Drop for Clear {
 #[test]
 #[ignore = "needs root, prometheus and promtool"]
 fn every_alert_fires_for_its_cause_and_no_other_with_it() {
-    // A rekey is given up after two seconds instead of half a minute.
+    // Make an unacknowledged rekey time out after two seconds instead of 30.
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("the example");
     let unicast = "transport: Unicast\n    unicast:\n      acknowledgementTimeoutSeconds: 1\n    retransmit:\n      attempts: 1";
     let text = text.replace("transport: Unicast", unicast);
     let rig = Rig::up_text(&text, "alerts", Some(4)).expect("lab");
     let prometheus = Prometheus::start(&rig);
 
-    // Every key server knows of a rekey, and one has made it. Its counter began with zero, so that the first one shows.
+    // All key servers know about the rekey, but only the sender counts it. The counter starts at
+    // zero, so `increase` sees the first rekey.
     rig.rekey(&RekeyRequest::default()).expect("a rekey");
     let acknowledged = "getvpn_rekey_total{result=\"acknowledged\"}";
     prometheus.until(&rig, &format!("sum(increase({acknowledged}[1m])) > 0"));
     prometheus.until(&rig, &format!("sum({acknowledged}) == 1"));
     prometheus.until_firing(&rig, &[]);
 
-    // Two rekeys come with an eviction, and the dead member acknowledges none.
+    // An eviction causes two rekeys, and the killed member acknowledges neither.
     let clear = Clear::send(&rig, "m-1");
     rig.kill("m-4").expect("killed");
     rig.evict("m-3").expect("evicted");
@@ -74,7 +76,7 @@ fn every_alert_fires_for_its_cause_and_no_other_with_it() {
     let lost = [&members[..], &["GetVpnNoPrimary of main"]].concat();
     prometheus.until_firing(&rig, &lost);
 
-    // Gone with their targets they are missed as much.
+    // The alert must keep firing when the key servers' scrape targets disappear too.
     rig.kill(&primary).expect("killed");
     prometheus.forget("getvpn-key-servers");
     prometheus.until(

@@ -1,6 +1,7 @@
-//! A group of real processes in network namespaces: what must hold when everything works.
+//! Tests the core guarantees of a group, with real processes in network namespaces.
 //!
-//! `GETVPN_FULL=1` runs the numbers of a release instead of those of continuous integration.
+//! `GETVPN_FULL=1` uses the larger rates and round counts of a release run instead of the CI
+//! values.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,8 @@ fn amount(continuous: u32, full: u32) -> u32 {
     }
 }
 
-/// Packets a second: with programs that are not optimised far less than a slow machine carries, so that queues stay short.
+/// Returns the test traffic rate in packets per second. It is far below what unoptimised builds
+/// handle on a slow machine, so that queues stay short.
 fn rate() -> u32 {
     amount(2_000, 5_000)
 }
@@ -38,7 +40,8 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
     let audit = watch.finish().expect("capture");
     assert!(audit.is_clean(), "{audit:?}");
     assert!(audit.esp_in_udp >= 760, "{audit:?}");
-    // One set of SAs whatever the number of members: everybody holds the same SPIs.
+    // All members share the same SPIs, so the number of SAs does not depend on the number of
+    // members.
     let spis = |name: &str| -> Vec<String> {
         let status = rig.member(name).expect("status");
         let keys = status["groups"][0]["trafficKeys"]
@@ -53,7 +56,7 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
     assert_eq!(first.len(), 2, "the current key and the staged one");
     for node in rig.members() {
         assert_eq!(spis(&node.name), first, "{}", node.name);
-        // No device for each peer either: the cable, the loopback and one for all that is encrypted.
+        // There is no per-peer interface either: only `eth0`, loopback and a single TUN device.
         let links = rig
             .run(&node.name, &["ip", "-brief", "link"])
             .expect("links");
@@ -70,14 +73,15 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
 #[test]
 #[ignore = "needs root"]
 fn rekeys_under_traffic_lose_nothing() {
-    // With times as users have them: two seconds from a new key to its use leave room for an election, one does not.
+    // Use unscaled timers. A two-second activation delay leaves time for an election, but one
+    // second does not.
     let rig = Rig::up(&example("quickstart.yaml"), "rekeys", Some(3)).expect("lab");
     let registrations = rig.registrations().expect("status");
     let watch = rig.watch().expect("capture");
     let there = rig.traffic("m-1", "m-2", rate()).expect("traffic");
     let rounds = amount(10, 100);
     for round in 0..rounds {
-        // Every fifth replaces the staged keys too, every seventh the key encryption key.
+        // Every fifth rekey also replaces the staged keys, and every seventh replaces the KEK.
         let request = RekeyRequest {
             replace: round % 5 == 4,
             key_encryption_key: round % 7 == 6,
@@ -97,7 +101,7 @@ fn rekeys_under_traffic_lose_nothing() {
     );
 }
 
-/// How a primary can be lost.
+/// A failure mode of the primary key server.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
     Killed,
@@ -133,7 +137,8 @@ fn signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_no_packet_is_lost() {
-    // With times as users have them: an activation delay shorter than a fail-over is no promise.
+    // Use unscaled timers, because zero loss is only guaranteed if the activation delay is longer
+    // than a failover.
     let mut rig = Rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
     let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
     let registrations = rig.registrations().expect("status");
@@ -167,7 +172,7 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
     }
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
-    // Says where packets went, should any be missing.
+    // Print the packet and drop counters to help diagnose any loss.
     for name in ["m-1", "m-2"] {
         let state = rig.member(name).expect("status");
         println!(

@@ -1,29 +1,30 @@
-//! What encryption adds to the time a packet takes, and to the way it goes.
+//! Measures the latency and the hops that encryption adds.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use e2e::rig::{Rig, example};
 
-/// What `docs/benchmarks.md` promises for the median of one way, on a machine of two processors.
+/// Maximum added median one-way latency on a two-CPU machine, as stated in `docs/benchmarks.md`.
 const BUDGET: Duration = Duration::from_millis(1);
 const ECHOES: usize = 200;
-/// How often the time is taken at most. A machine that does something else for a moment says nothing about encryption.
+/// Maximum number of measurements. A slow measurement is repeated, because unrelated load on the
+/// machine may have caused it.
 const SERIES: usize = 20;
 
-/// What the echoes of a neighbour showed.
+/// The result of pinging another member.
 #[derive(Debug)]
 struct Echoes {
     median: Duration,
-    /// Time to live of every answer.
+    /// The TTL of the echo replies, which is the same for all of them.
     time_to_live: u8,
 }
 
 fn echoes(rig: &Rig, from: &str, to: &str) -> Echoes {
     let address = rig.lab.node(to).expect("node").addresses.ipv4.to_string();
     let count = ECHOES.to_string();
-    // With a deadline it goes on until so many were answered. Without one it would wait for the last answer only twice as long
-    // as for the others, and miss one that is late.
+    // With a deadline (`-w`), ping runs until it has `count` replies. Otherwise it waits only two
+    // round-trip times for the last reply and can miss it.
     let ping = [
         "ping", "-n", "-c", &count, "-i", "0.005", "-w", "60", &address,
     ];
@@ -63,7 +64,7 @@ fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
     let direct = seen.iter().filter(|packet| {
         packet.esp && ends.contains(&packet.source) && ends.contains(&packet.destination)
     });
-    // Routers see the addresses they would see unencrypted, so they choose the same way.
+    // ESP packets keep the original addresses, so routers choose the same path as for plaintext.
     assert!(
         direct.count() >= 2 * ECHOES,
         "an ESP packet for each echo and each answer"
@@ -80,7 +81,7 @@ fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
     let clear = echoes(&rig, "m-1", "m-2");
 
     println!("encrypted {encrypted:?}, in clear {clear:?}");
-    // The hops of the way count down the outer header, so the inner one shows only what the members took.
+    // Routers decrement only the outer TTL, so the inner TTL shows only hops added by the members.
     assert_eq!(encrypted.time_to_live, 64, "hops at the members");
     assert_eq!(clear.time_to_live, 63, "the lab's core is one hop");
     let added = encrypted.median.saturating_sub(clear.median) / 2;

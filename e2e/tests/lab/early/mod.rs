@@ -1,4 +1,5 @@
-//! Tests that wait for minutes. They begin first, by name, so that the others run beside them.
+//! Tests that wait for minutes. The module name sorts early, so they start first and overlap with
+//! the other tests.
 
 mod netns_silence;
 mod netns_unreached;

@@ -1,4 +1,4 @@
-//! Key servers fall silent for longer than keys live.
+//! Tests an outage of all key servers that lasts longer than the key lifetime.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 #[test]
 #[ignore = "needs root"]
 fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops() {
-    // A key lives 3600 s * 0.004 = 14.4 s.
+    // The scaled key lifetime is 3600 s * 0.004 = 14.4 s.
     let rig = Rig::up_scaled("quickstart.yaml", "silence", Some(2), "0.004").expect("lab");
     let watch = rig.watch().expect("capture");
     let traffic = rig.traffic("m-1", "m-2", 1_000).expect("traffic");
@@ -18,7 +18,8 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
         Ok((traffic.received() > 100).then_some(()))
     })
     .expect("traffic");
-    // In the middle of a key's life: right after a change the next key may not have reached the members yet.
+    // Wait until the middle of a key's lifetime. Right after a rollover, the next key may not have
+    // reached the members yet.
     let prepared = |name: &str| -> anyhow::Result<bool> {
         let status = rig.member(name)?;
         let mut keys = status["groups"][0]["trafficKeys"]
@@ -33,17 +34,17 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
     .expect("a staged key");
     let first = rig.active_spi("m-1").expect("status");
     rig.kill_key_servers().expect("kill");
-    // The staged key takes over although no key server is left.
+    // The staged key becomes active even though no key server is running.
     Rig::wait_for("the staged key", LIMIT, || {
         Ok((rig.active_spi("m-1")? != first).then_some(()))
     })
     .expect("staged");
-    // Packets are on their way all the time, but none stays away.
+    // Some packets are always in flight, so allow a small difference between sent and received.
     Rig::wait_for("traffic under the staged key", LIMIT, || {
         Ok((traffic.missing() < 100).then_some(()))
     })
     .expect("traffic");
-    // Then the last key ends, and packets stop to arrive.
+    // Once the last key expires, packets stop arriving.
     let mut with_a_key = 0;
     Rig::wait_for("the last key to end", LIMIT, || {
         let sent = traffic.sent();
@@ -59,7 +60,7 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
         Ok((traffic.sent() > sent + 2_000).then_some(()))
     })
     .expect("traffic");
-    // What was sent may still wait for the member.
+    // Poll, because sent packets may still be queued for the member.
     Rig::wait_for("the drops to name their cause", LIMIT, || {
         let dropped = rig.member("m-1")?["drops"]["no_security_association"].as_u64();
         Ok((dropped >= Some(1_000)).then_some(()))
@@ -72,7 +73,8 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
         report.received < sent + 200,
         "packets arrived after the last key ended, before which {sent} were sent: {report:?}"
     );
-    // Some may have waited for the member until the end; a key lives for more than 14,000 packets.
+    // Allow for packets that were still queued when the key expired. One key lifetime covers more
+    // than 14,000 packets.
     assert!(
         with_a_key < report.received + 3_000,
         "packets stayed away although there was a key for {with_a_key}: {report:?}"

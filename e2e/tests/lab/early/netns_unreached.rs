@@ -1,4 +1,4 @@
-//! Members that rekeys do not reach: they come back by themselves.
+//! Checks that members that miss rekeys recover automatically.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,7 +16,8 @@ fn figure(rig: &Rig, member: &str, name: &str) -> u64 {
         .expect("a number")
 }
 
-/// From whom a member takes what is sent to a multicast address, as its kernel has it; empty when from anybody.
+/// Returns the kernel's source filter for a multicast address on a member. An empty set means that
+/// any source is accepted.
 fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
     let table = rig
         .run(member, &["cat", "/proc/net/mcfilter"])
@@ -26,7 +27,7 @@ fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
         number.ok().map(Ipv4Addr::from)
     };
     let source = |line: &str| {
-        // Behind the number and the name of the interface.
+        // Skip the interface index and name.
         let mut words = line.split_whitespace().skip(2);
         let (group, source) = (address(words.next()?)?, address(words.next()?)?);
         (group == wanted).then_some(source)
@@ -38,8 +39,9 @@ fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
 #[test]
 #[ignore = "needs root"]
 fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_loses_nothing() {
-    // A key lives 3600 s * 0.012 = 43.2 s. Then a member registers some two seconds or more before the others change to a key
-    // that it lacks: time enough for an election.
+    // The scaled key lifetime is 3600 s * 0.012 = 43.2 s. The member then registers at least about
+    // two seconds before its peers switch to a key that it lacks, which leaves time for an
+    // election.
     let rig = Rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
     rig.run(
         "m-2",
@@ -89,7 +91,7 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
 #[ignore = "needs root"]
 fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals() {
     let rig = Rig::up_scaled("quickstart.yaml", "ejected", Some(3), "0.006").expect("lab");
-    // Whoever gets no answer does not know whether it is listed.
+    // Query the key servers, because a partitioned member cannot know whether it is still listed.
     let wait_until_listed = |listed: bool| {
         let what = if listed { "listed" } else { "dropped" };
         Rig::wait_for(&format!("m-2 to be {what}"), LIMIT, || {
@@ -114,12 +116,13 @@ fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals
     wait_until_listed(false);
     network::join(rig.lab.lab_name(), cut()).expect("healed");
     wait_until_listed(true);
-    // The answer with the keys comes after the key servers have listed it.
+    // The member receives the registration response only after the key servers have listed it.
     Rig::wait_for("it to know that", LIMIT, || {
         Ok((figure(&rig, "m-2", "registrations") > before).then_some(()))
     })
     .expect("registered");
-    // Times are so short here that another one may have been dropped meanwhile; it comes back as well.
+    // With such short timers, another member may also have been removed in the meantime. Wait for
+    // it to rejoin too.
     Rig::wait_for("every pair to talk", LIMIT, || {
         Ok((rig.ping_all()? == (6, 6)).then_some(()))
     })

@@ -1,4 +1,4 @@
-//! One of our protocol ends behind real UDP sockets.
+//! Drives a sans-I/O IKE initiator or responder over real UDP sockets.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
@@ -10,12 +10,12 @@ use gikev2::initiator::Initiator;
 use gikev2::responder::Responder;
 use runtime::entropy;
 
-/// Longest wait for anything.
+/// Maximum time that `run_until` waits for the expected event.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What both ends have in common.
+/// The common interface of the G-IKEv2 and GDOI initiators and responders.
 pub(crate) trait End {
-    /// What it tells its owner.
+    /// The type of event that the endpoint emits.
     type Event: std::fmt::Debug;
     fn take_in(&mut self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]);
     fn tick(&mut self);
@@ -62,11 +62,11 @@ pub(crate) fn unix_time() -> u64 {
         .as_secs()
 }
 
-/// Carries datagrams between `end` and its sockets until `wanted` breaks off
-/// with a value made of something it said.
+/// Passes datagrams between `endpoint` and `sockets` until `on_event` returns `Break`, and returns
+/// the break value.
 ///
 /// # Panics
-/// When it does not within the deadline; the message has what it said instead.
+/// Panics on timeout. The message lists the events that were received.
 pub(crate) fn run_until<E: End, T>(
     end: &mut E,
     sockets: &[UdpSocket],
@@ -103,7 +103,7 @@ pub(crate) fn run_until<E: End, T>(
                 }
                 Err(error)
                     if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-                // ICMP port unreachable of a peer that is not up yet.
+                // Ignore ICMP port unreachable errors, because the peer may not be listening yet.
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
                 Err(error) => panic!("receive: {error}"),
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e::rig::Rig;
 
-/// Members must have noticed by then that their key servers changed.
+/// Maximum time for members to notice a change on their key servers.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the SPIs of all keys that a member holds.
@@ -16,7 +16,8 @@ pub(crate) fn spis(rig: &Rig, member: &str) -> BTreeSet<String> {
     spis.collect()
 }
 
-/// Waits until m-1 and m-2 share no key with `evicted`, then checks that they reach each other and `evicted` reaches neither.
+/// Waits until m-1 and m-2 share no key with `evicted`, then checks that they reach each other and
+/// `evicted` reaches neither.
 pub(crate) fn assert_cut_off(rig: &Rig, evicted: &str) {
     Rig::wait_for("the keys of the evicted member to end", LIMIT, || {
         let held = spis(rig, evicted);

@@ -1,12 +1,12 @@
-//! Runs an outside program from standard input to standard output.
+//! Pipes data through an external command.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Runs a program with `input` on its standard input and answers its standard output.
+/// Runs `command` with `input` on stdin, and returns its stdout.
 ///
 /// # Panics
-/// When it fails; the message has its standard error.
+/// Panics if the command fails. The message includes its stderr.
 pub(crate) fn run(command: &mut Command, input: &[u8]) -> Vec<u8> {
     let mut child = command
         .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! A port of one network namespace in another one, as a reverse proxy gives it.
+//! TCP port forwarding between network namespaces.
 
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::namespaces::inside;
 
-/// Takes connections at a loopback address until it is dropped.
+/// A TCP proxy that accepts connections on a loopback address until it is dropped.
 pub(crate) struct Forward {
     namespace: String,
     address: SocketAddr,
@@ -14,7 +14,8 @@ pub(crate) struct Forward {
 }
 
 impl Forward {
-    /// Connects whoever asks in the namespace `near` to the loopback address of `far` and its `port`.
+    /// Listens on a free loopback port in the namespace `near`, and forwards connections to the
+    /// loopback `port` in the namespace `far`.
     pub(crate) fn open(near: &str, far: &str, port: u16) -> Self {
         let listener = inside(near, || {
             TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port")
@@ -27,7 +28,7 @@ impl Forward {
                 if ended.load(Ordering::Relaxed) {
                     return;
                 }
-                // Where nobody listens the connection ends without an answer.
+                // If the target is not listening, close the client connection without a response.
                 if let Ok(far) = inside(&far, move || {
                     TcpStream::connect((Ipv4Addr::LOCALHOST, port))
                 }) {
@@ -42,7 +43,7 @@ impl Forward {
         }
     }
 
-    /// Where it takes connections.
+    /// Returns the address on which the proxy listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -52,17 +53,17 @@ impl Drop for Forward {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
         let address = self.address;
-        // It looks up when somebody comes.
+        // Connect once to wake the accept loop, so that it sees the stop flag.
         drop(inside(&self.namespace, move || TcpStream::connect(address)));
     }
 }
 
-/// Carries octets both ways until one end is closed.
+/// Copies bytes in both directions until either stream is closed.
 fn carry(near: TcpStream, far: TcpStream) {
     let [near, far] = [near, far].map(Arc::new);
     for (from, to) in [(near.clone(), far.clone()), (far, near)] {
         std::thread::spawn(move || {
-            // However it ends, both are over.
+            // Shut down both streams on EOF and on errors alike.
             let _ = std::io::copy(&mut &*from, &mut &*to);
             let _ = from.shutdown(Shutdown::Both);
             let _ = to.shutdown(Shutdown::Both);

@@ -1,4 +1,4 @@
-//! A group with one Rekey SA and one data SA, and a rekey of it.
+//! Test fixtures for a group with one Rekey SA and one data SA, and for a rekey of that group.
 
 use gikev2::Secret;
 use gikev2::crypto::aead::AeadAlgorithm;
@@ -12,28 +12,29 @@ use gikev2::wire::{
 
 /// SPI of the Rekey SA.
 pub(crate) const REKEY_SPI: RekeySpi = RekeySpi(*b"REKEYSA1REKEYSA2");
-/// The data SA that the rekey deletes, and the one it brings.
+/// SPI of the data SA that the rekey deletes.
 pub(crate) const OLD: Spi = Spi(0xc0ff_ee01);
 pub(crate) const NEW: Spi = Spi(0xc0ff_ee02);
-/// Number of the rekey.
+/// Message ID of the rekey.
 pub(crate) const MESSAGE_ID: u32 = 7;
 
-/// Octets counting up from `first`.
+/// Returns `length` bytes that count up from `first`.
 fn counting(first: u8, length: u8) -> Vec<u8> {
     (0..length).map(|step| first.wrapping_add(step)).collect()
 }
 
-/// GSK_e (32 octets and 4 of salt), then GSK_w.
+/// Returns the keying material of the Rekey SA: GSK_e (a 32-byte key and a 4-byte salt), followed
+/// by GSK_w.
 pub(crate) fn rekey_material() -> Vec<u8> {
     counting(0, 68)
 }
 
-/// Key and salt of a data SA.
+/// Returns the key and salt of a data SA.
 pub(crate) fn data_material() -> Vec<u8> {
     counting(0x80, 36)
 }
 
-/// An ESP SA with AES-GCM-256 for everything.
+/// Returns the policy of an AES-GCM-256 ESP SA that covers all IPv4 traffic.
 pub(crate) fn data_policy(spi: Spi) -> SaPolicy {
     let everything = || TrafficSelector::addresses(AddressRange::ANY_V4);
     let transforms = vec![
@@ -45,7 +46,7 @@ pub(crate) fn data_policy(spi: Spi) -> SaPolicy {
     SaPolicy::Data(policy)
 }
 
-/// The GSA_REKEY datagrams that replace [`OLD`] by [`NEW`].
+/// Builds the GSA_REKEY datagrams that replace [`OLD_SPI`] with [`NEW_SPI`].
 pub(crate) fn rekey(signer: &dyn Signer, fragment_size: usize) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
         policies: vec![data_policy(NEW)],

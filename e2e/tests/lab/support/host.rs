@@ -1,16 +1,16 @@
-//! Hosts behind members of a lab.
+//! Simulated hosts behind the gateways of a lab.
 
 use std::process::Command;
 
 use e2e::rig::Rig;
 
-/// A host behind a member: its namespace, which ends with the test.
+/// The network namespace of a host behind a member. It is deleted on drop.
 pub(crate) struct Host(pub(crate) String);
 
 impl Host {
-    /// Creates the namespace, in place of one that a killed test left behind.
+    /// Creates the network namespace, replacing any that a killed test left behind.
     pub(crate) fn new(name: &str) -> Self {
-        // Usually there is none.
+        // Ignore errors, because the namespace usually does not exist.
         let _ = Command::new("ip").args(["netns", "delete", name]).output();
         let made = Command::new("ip").args(["netns", "add", name]).status();
         assert!(made.expect("ip").success());
@@ -26,7 +26,7 @@ impl Drop for Host {
     }
 }
 
-/// Runs a command line, words separated by blanks, in a node or in the core.
+/// Runs a space-separated command line on a lab node or in the core.
 pub(crate) fn run(rig: &Rig, node: &str, line: &str) {
     let words: Vec<&str> = line.split(' ').collect();
     rig.run(node, &words).expect(line);

@@ -1,4 +1,4 @@
-//! What an end of IKE takes from its owner: random octets, and the key of its only peer.
+//! A pre-shared key store for an IKE responder with a single peer.
 
 use gikev2::Secret;
 use gikev2::exchange::authentication::PreSharedKeys;
@@ -9,7 +9,7 @@ struct OneKey {
     key: Secret,
 }
 
-/// The pre-shared key of the peer with this host name, and of nobody else.
+/// Returns a key store that contains only `key`, for the peer with the FQDN `peer`.
 pub(crate) fn one_key(peer: &str, key: &[u8]) -> Box<dyn PreSharedKeys> {
     Box::new(OneKey {
         peer: Identification::fqdn(peer),

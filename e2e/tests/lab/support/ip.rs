@@ -1,4 +1,5 @@
-//! IP and UDP headers, written by hand so that nothing of the packet path judges itself.
+//! Builds IP and UDP headers by hand, so that the tests do not depend on the packet code under
+//! test.
 
 use std::net::IpAddr;
 
@@ -8,10 +9,10 @@ pub(crate) const ESP: u8 = 50;
 /// UDP's protocol number.
 pub(crate) const UDP: u8 = 17;
 
-/// An IP packet.
+/// Builds an IPv4 or IPv6 packet.
 ///
 /// # Panics
-/// When source and destination are of two families.
+/// Panics if `source` and `destination` have different address families.
 pub(crate) fn packet(source: IpAddr, destination: IpAddr, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let length = u16::try_from(payload.len()).expect("a packet");
     let mut packet = Vec::new();
@@ -38,7 +39,7 @@ pub(crate) fn packet(source: IpAddr, destination: IpAddr, protocol: u8, payload:
     packet
 }
 
-/// An IP packet with a UDP datagram.
+/// Builds an IP packet that contains a UDP datagram.
 pub(crate) fn datagram(
     source: (IpAddr, u16),
     destination: (IpAddr, u16),
@@ -59,7 +60,7 @@ pub(crate) fn datagram(
     packet(source.0, destination.0, UDP, &datagram)
 }
 
-/// The Internet checksum (RFC 1071); all parts but the last have an even length.
+/// Computes the Internet checksum (RFC 1071). All parts except the last must have an even length.
 fn checksum(parts: &[&[u8]]) -> u16 {
     let sum: u32 = parts
         .iter()

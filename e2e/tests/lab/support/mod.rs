@@ -1,4 +1,4 @@
-//! What tests with tools of others share.
+//! Shared helpers for the lab and interoperability tests.
 
 pub(crate) mod endpoint;
 pub(crate) mod eviction;

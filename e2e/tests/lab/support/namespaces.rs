@@ -1,4 +1,4 @@
-//! Two network namespaces with a cable between them, removed when the test is over.
+//! Two network namespaces that are connected by a veth pair and removed after the test.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sched::{CloneFlags, setns};
 
-/// Our end's address.
+/// The address of the getvpn side of the link.
 pub(crate) const OURS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 1));
-/// The other end's address.
+/// The address of the third-party side of the link.
 pub(crate) const THEIRS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
-/// The address of an end that is behind a NAT.
+/// The private address of whichever side is behind a NAT.
 pub(crate) const INSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 7, 2));
 
-/// Runs `action` in a namespace; what it opens there stays there.
+/// Runs `action` in a network namespace. Sockets that it opens stay in that namespace.
 pub(crate) fn inside<T: Send + 'static>(
     namespace: &str,
     action: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     let file = File::open(format!("/run/netns/{namespace}")).expect("the namespace is there");
-    // Only that thread enters it.
+    // Use a new thread, because `setns` changes the namespace of the calling thread.
     std::thread::spawn(move || {
         setns(file, CloneFlags::CLONE_NEWNET).expect("root may enter");
         action()
@@ -35,7 +35,7 @@ pub(crate) struct Cable {
 }
 
 impl Cable {
-    /// Makes both and lays the cable.
+    /// Creates both network namespaces and the veth pair.
     pub(crate) fn lay() -> Self {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let name = format!(
@@ -61,12 +61,13 @@ impl Cable {
         cable
     }
 
-    /// Name of the other end's namespace.
+    /// Returns the name of the peer's network namespace.
     pub(crate) fn theirs(&self) -> &str {
         &self.theirs
     }
 
-    /// Gives the end with `address` the further one [`INSIDE`], which a NAT there translates to it.
+    /// Puts the side with `address` behind a NAT: adds [`PRIVATE_ADDRESS`] there and source-NATs
+    /// its UDP packets to `address`.
     pub(crate) fn translate(&self, address: IpAddr) {
         let namespace = if address == OURS {
             &self.ours
@@ -81,12 +82,12 @@ impl Cable {
         ));
     }
 
-    /// A UDP socket at our end.
+    /// Binds a UDP socket to `port` on the getvpn side.
     pub(crate) fn socket(&self, port: u16) -> UdpSocket {
         self.socket_at(OURS, port)
     }
 
-    /// The same with another address of it.
+    /// Binds a UDP socket to a specific address on the getvpn side.
     pub(crate) fn socket_at(&self, address: IpAddr, port: u16) -> UdpSocket {
         inside(&self.ours, move || {
             UdpSocket::bind(SocketAddr::new(address, port))

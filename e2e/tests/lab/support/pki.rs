@@ -1,4 +1,4 @@
-//! An authority and certificates, made by a library that is not ours.
+//! A test CA and certificates, generated with the third-party `rcgen` crate.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -14,7 +14,7 @@ use rcgen::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     Rsa,
-    /// Signs with ECDSA on P-256.
+    /// An ECDSA key on the P-256 curve.
     EcdsaP256,
 }
 
@@ -35,7 +35,7 @@ fn valid(mut parameters: CertificateParams, name: &str) -> CertificateParams {
 
 pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// A certificate and its key.
+/// An issued certificate and its private key.
 pub(crate) struct Issued {
     key: KeyPair,
     certificate: rcgen::Certificate,
@@ -59,12 +59,12 @@ impl Authority {
         self.0.pem()
     }
 
-    /// A certificate with `name` as its subject alternative name.
+    /// Issues a certificate with `name` as its subject alternative name.
     pub(crate) fn issue(&self, name: &str, kind: Kind) -> Issued {
         self.issue_with(name, kind, None)
     }
 
-    /// The same for `life` from now on.
+    /// Issues a certificate for `name` that expires `lifetime` from now.
     pub(crate) fn issue_for(&self, name: &str, kind: Kind, life: Duration) -> Issued {
         self.issue_with(name, kind, Some(life))
     }
@@ -83,12 +83,12 @@ impl Authority {
         Issued { key, certificate }
     }
 
-    /// What one of our ends needs to prove that it is `name`.
+    /// Issues G-IKEv2 certificate credentials for the identity `name`.
     pub(crate) fn credentials(&self, name: &str, kind: Kind) -> CertificateCredentials {
         self.credentials_of(&self.issue(name, kind))
     }
 
-    /// The same for GDOI.
+    /// Issues GDOI phase 1 credentials with an RSA certificate for the identity `name`.
     pub(crate) fn credentials_for_gdoi(&self, name: &str) -> gdoi::phase1::Credentials {
         let issued = self.issue(name, Kind::Rsa);
         let identity = gikev2::wire::Identification::fqdn(name);

@@ -1,4 +1,4 @@
-//! Runs the product's programs.
+//! Locates and runs the getvpn binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
         .map_or(beside, |directory| PathBuf::from(directory).join(name))
 }
 
-/// Exit code and everything printed.
+/// Runs `command`. Returns its exit code and its stdout followed by its stderr.
 pub(crate) fn run(command: &mut Command) -> (i32, String) {
     let output = command.output().expect("runs");
     let text = [output.stdout, output.stderr]

@@ -1,4 +1,4 @@
-//! A real Prometheus in the core of a lab, with the alerts of the chart.
+//! Runs a real Prometheus with the chart's alerts in the lab's core network namespace.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,27 +13,29 @@ use testbed::state::{Node, NodeRole};
 
 use super::forward::Forward;
 
-/// Where it answers, in the core.
+/// The address on which Prometheus listens in the lab's core network namespace.
 const ADDRESS: &str = "127.0.0.1:9090";
-/// Longest wait for anything.
+/// Maximum time to wait for a query result or an alert.
 const LIMIT: Duration = Duration::from_secs(120);
-/// By how much alerts wait shorter than in the chart: seconds for minutes.
+/// Divisor for the `for` durations of the chart's alerts. It turns minutes into seconds.
 const PATIENCE: u32 = 60;
-/// By how much shorter the time is over which rates are taken. A member reads the counters of its kernel every five seconds.
+/// Divisor for the range selectors in alert expressions. Ranges must stay longer than the
+/// five-second interval at which a member polls its kernel counters.
 const RANGE: u32 = 20;
-/// Alerts that fire, each as `name of labels`.
+/// A set of firing alerts, each formatted as `<alert name> of <label value>`.
 pub(crate) type Firing = BTreeSet<String>;
 
-/// Reads all key servers and members of a lab, and judges them by the rules of the chart.
+/// A Prometheus process that scrapes all key servers and members of a lab and evaluates the chart's
+/// alerts.
 pub(crate) struct Prometheus {
     process: Child,
     directory: TempDir,
-    /// As a proxy on each machine would have it: metrics answer at the loopback address.
+    /// One proxy per node, because the metrics endpoints listen only on loopback.
     forwards: Vec<Forward>,
 }
 
 impl Prometheus {
-    /// Starts it, and waits until it has read everybody.
+    /// Starts Prometheus, and waits until it has scraped every target.
     pub(crate) fn start(rig: &Rig) -> Self {
         let core = rig.lab.lab_name().core_namespace();
         let directory = tempfile::tempdir().expect("a directory");
@@ -85,12 +87,12 @@ impl Prometheus {
         this
     }
 
-    /// Service discovery finds nobody of a job any more.
+    /// Removes all targets of `job` from service discovery.
     pub(crate) fn forget(&self, job: &str) {
         write_targets(self.directory.path(), job, &[]);
     }
 
-    /// Waits until an expression has a value.
+    /// Waits until a PromQL expression returns a non-empty result.
     pub(crate) fn until(&self, rig: &Rig, expression: &str) {
         let found = Rig::wait_for(expression, LIMIT, || {
             Ok(Some(query(rig, expression)?).filter(|found| !found.is_empty()))
@@ -101,7 +103,7 @@ impl Prometheus {
         }
     }
 
-    /// Waits until these alerts fire and no others.
+    /// Waits until exactly the `expected` alerts are firing.
     pub(crate) fn until_firing(&self, rig: &Rig, expected: &[&str]) {
         let expected: Firing = expected.iter().map(|alert| (*alert).to_owned()).collect();
         let mut last = Firing::new();
@@ -122,13 +124,13 @@ impl Prometheus {
 
 impl Drop for Prometheus {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors, because Prometheus may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// The jobs that the alerts know, who belongs to each, and where the lab has their metrics.
+/// Returns the scrape jobs that the alerts refer to, each with its node role and metrics port.
 fn jobs() -> [(&'static str, NodeRole, u16); 2] {
     [
         ("getvpn-key-servers", NodeRole::KeyServer, 9445),
@@ -144,7 +146,8 @@ fn target(node: &Node, forward: &Forward) -> Value {
     json!({ "targets": [forward.address()], "labels": labels })
 }
 
-/// Prometheus reads the file when another one takes its place.
+/// Writes a job's service discovery file. Prometheus reloads the file when it is replaced by a
+/// rename.
 fn write_targets(directory: &Path, job: &str, targets: &[Value]) {
     let next = directory.join(format!("{job}.next"));
     fs::write(&next, json!(targets).to_string()).expect("written");
@@ -171,7 +174,7 @@ fn firing(rig: &Rig) -> anyhow::Result<Firing> {
     Ok(described.collect())
 }
 
-/// The rules of the chart with shorter times.
+/// Returns the chart's alerting rules with shortened durations.
 fn faster_rules() -> Value {
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../charts/getvpn/monitoring/alerts.yaml");

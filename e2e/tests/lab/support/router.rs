@@ -1,4 +1,4 @@
-//! Places in a lab for the GDOI peer that stands in for a router.
+//! Lab hosts for the Python GDOI peer that stands in for a router.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -8,14 +8,14 @@ use e2e::rig::Rig;
 use testbed::address::NodeAddresses;
 use testbed::network::{self, Attachment};
 
-/// Where a router is.
+/// The network namespace and address of a simulated router.
 pub(crate) struct Place {
     pub(crate) namespace: String,
     pub(crate) address: Ipv4Addr,
 }
 
 impl Place {
-    /// A new network at the lab's core.
+    /// Creates a host in a new network that is attached to the lab's core.
     pub(crate) fn attach(rig: &Rig, number: u16) -> Self {
         let (lab, node) = (rig.lab.lab_name(), format!("r-{number}"));
         let addresses = NodeAddresses::member(200 + number);
@@ -27,7 +27,8 @@ impl Place {
         Self::known(rig, lab.namespace(&node), addresses.ipv4)
     }
 
-    /// That of a member, which is killed: the core routes multicast only to the networks that it began with.
+    /// Kills `member` and reuses its network namespace. Multicast tests need this, because the core
+    /// routes multicast only to networks that existed at startup.
     pub(crate) fn instead_of(rig: &Rig, member: &str) -> Self {
         let node = rig.lab.node(member).expect("a member");
         rig.kill(member).expect("killed");
@@ -36,7 +37,7 @@ impl Place {
         Self::known(rig, node.namespace.clone(), node.addresses.ipv4)
     }
 
-    /// Gives the key servers a pre-shared key for this place.
+    /// Adds a pre-shared key for `address` to all key servers, and returns the host.
     fn known(rig: &Rig, namespace: String, address: Ipv4Addr) -> Self {
         let digits = hex::encode(KEY);
         let entry = format!("- identity: {{ type: Address, value: {address} }}\n  key: {digits}\n");
@@ -48,7 +49,7 @@ impl Place {
         Self { namespace, address }
     }
 
-    /// Starts a member of group 200 here, which registers with the key server `server`.
+    /// Starts a GDOI member of group 200 on this host. It registers with the key server `server`.
     pub(crate) fn start_router(&self, rig: &Rig, server: &str) -> Peer {
         let server = rig.lab.node(server).expect("a key server").addresses.ipv4;
         Peer::member(&self.namespace, self.address, &server.to_string(), 200, KEY)

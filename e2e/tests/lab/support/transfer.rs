@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use super::namespaces::inside;
 
-/// Longest wait for a chunk.
+/// Timeout for connecting and for receiving a chunk.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Octets of a chunk: more than a connection may have on its way at its start.
+/// Chunk size in bytes. It exceeds TCP's initial window.
 const CHUNK: usize = 400_000;
 
-/// A connection that carries octets one way and says when they are there.
+/// Both ends of a TCP connection for one-way bulk transfers.
 pub(crate) struct Transfer {
     from: TcpStream,
     to: TcpStream,
 }
 
 impl Transfer {
-    /// Connects `from` to `address`, which `to` has.
+    /// Connects from the network namespace `from` to `address` in the network namespace `to`.
     pub(crate) fn open(from: &str, to: &str, address: IpAddr) -> Self {
         let listener = inside(to, move || {
             TcpListener::bind(SocketAddr::new(address, 0)).expect("its own address")
@@ -32,11 +32,11 @@ impl Transfer {
         Self { from, to }
     }
 
-    /// Sends a chunk and waits until all of it is there; how long that took.
+    /// Sends one chunk and waits until all of it is received. Returns the elapsed time.
     pub(crate) fn carry(&mut self) -> Duration {
         let begin = Instant::now();
         let mut from = self.from.try_clone().expect("a handle");
-        // It ends with the connection, if the octets do not get there.
+        // If the data never arrives, the writer thread exits when the connection is closed.
         let sender = std::thread::spawn(move || from.write_all(&[7; CHUNK]));
         self.to
             .read_exact(&mut vec![0; CHUNK])

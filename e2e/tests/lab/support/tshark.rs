@@ -1,4 +1,4 @@
-//! Packets written as a capture file, and what tshark says about them.
+//! Writes packets to a pcap file and dissects them with tshark.
 
 use std::fs;
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::process::Command;
 
 use super::filter;
 
-/// Fields of each packet, as tshark names and prints them; a field that occurs several times in a packet is joined
-/// with commas.
+/// Runs tshark on `packets`, and returns the requested `fields` of each packet. The values of a
+/// repeated field are joined with commas.
 ///
-/// `tables` are tables of tshark's preferences directory, by file name (`esp_sa`, `ikev2_decryption_table`);
-/// `preferences` are `-o` and `-d` options.
+/// `tables` are written to tshark's preferences directory under their names (`esp_sa`,
+/// `ikev2_decryption_table`). `options` are `-o` and `-d` arguments.
 pub(crate) fn dissect(
     packets: &[Vec<u8>],
     tables: &[(&str, String)],

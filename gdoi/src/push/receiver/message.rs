@@ -1,4 +1,5 @@
-//! A PUSH at a member (RFC 6407 §4): verify, then read, then change state, in that order and all at once or not at all.
+//! Processing of a received PUSH (RFC 6407 §4). The member verifies the signature, parses the
+//! content and then applies all changes atomically.
 
 use std::time::Instant;
 
@@ -13,35 +14,35 @@ use crate::wire::{
     Payloads, Traffic,
 };
 
-/// What a datagram was.
+/// Result of successfully processing a PUSH datagram.
 #[derive(Debug)]
 pub enum Received {
-    /// A new, authentic message: apply it.
+    /// A new, authenticated PUSH that the caller must apply.
     Accepted(Box<Accepted>),
-    /// An exact copy of the last message of its KEK: nothing changes.
+    /// A retransmission of the last PUSH under its KEK. No state changes.
     Duplicate {
-        /// The acknowledgement to send once more, as that of [`Accepted`].
+        /// Acknowledgement to resend, in the same way as for an [`AcceptedPush`].
         acknowledgement: Option<Vec<u8>>,
     },
 }
 
-/// An authentic PUSH, completely validated.
+/// An authenticated and fully validated PUSH.
 #[derive(Debug)]
 pub struct Accepted {
-    /// The KEK it came under.
+    /// SPI of the KEK that encrypted the message.
     pub spi: RekeySpi,
-    /// Its number.
+    /// Sequence number of the message.
     pub sequence: u32,
-    /// New policy, or what stays, repeated; `None` in a message that only deletes.
+    /// Group policy, which may repeat unchanged SAs. `None` if the message only deletes SAs.
     pub policy: Option<GroupPolicy>,
-    /// Keys of TEKs in `policy`. One without keys must be known already.
+    /// Keys for the TEKs in `policy`. A TEK without keys must already be known to the member.
     pub keys: KeyDownload,
-    /// The new KEK, already installed in the [`Receiver`].
+    /// SPI of the new KEK, which is already installed in the [`Receiver`].
     pub new_kek: Option<RekeySpi>,
-    /// What to delete.
+    /// SAs to delete.
     pub deletes: Deletes,
-    /// The acknowledgement to send to where the message came from, from where it arrived, within 5 seconds. Without non-ESP
-    /// marker.
+    /// Acknowledgement, without the non-ESP marker. Send it within 5 seconds to the source of the
+    /// PUSH, from the address that received the PUSH.
     pub acknowledgement: Option<Vec<u8>>,
 }
 
@@ -52,15 +53,17 @@ pub struct Deletes {
     pub teks: Vec<Spi>,
     /// Whether all TEKs are to be deleted.
     pub all_teks: bool,
-    /// Whether no KEK is left: register again, after a random delay.
+    /// Whether all KEKs are now deleted. If so, the member must register again after a random
+    /// delay.
     pub no_kek: bool,
 }
 
 impl Receiver {
-    /// Takes in a message (without non-ESP marker) with exchange type GROUPKEY-PUSH.
+    /// Processes a GROUPKEY-PUSH message whose non-ESP marker has been removed.
     ///
     /// # Errors
-    /// [`PushError`] says why it was not accepted. Unless the variant says otherwise nothing has changed.
+    /// [`PushError`] if the message is rejected. The receiver is unchanged unless the variant
+    /// documents otherwise.
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<Received, PushError> {
         let header = Header::parse(message).map_err(|_| PushError::Header)?;
         if header.exchange != ExchangeType::GROUPKEY_PUSH || !header.is_encrypted() {
@@ -86,7 +89,8 @@ impl Receiver {
         let payloads = Payloads::parse(header.next_payload, &octets, HEADER_LENGTH, End::Padded)
             .map_err(|_| PushError::Malformed)?;
         let number = held.verify(&header, message.len(), &payloads)?;
-        // Whatever else is wrong with it: the message is authentic, and its number used.
+        // The signature is valid, so consume the sequence number even if the content is rejected
+        // below.
         held.last = Some(number);
         let content = self.read(now, index, &payloads);
         let content = content.inspect_err(|_| self.refused = Traffic::named_in(&payloads))?;
@@ -95,7 +99,7 @@ impl Receiver {
         )))
     }
 
-    /// Reads an authentic message; changes nothing.
+    /// Parses and validates an authenticated PUSH without changing any state.
     fn read(
         &self,
         now: Instant,
@@ -150,7 +154,7 @@ impl Receiver {
         })
     }
 
-    /// Changes the KEKs. Nothing can fail here.
+    /// Applies a validated PUSH to the KEK list. This step cannot fail.
     fn apply(
         &mut self,
         now: Instant,
@@ -159,7 +163,7 @@ impl Receiver {
         message: &[u8],
         content: Content,
     ) -> Accepted {
-        // The KEKs change their places below.
+        // Build the acknowledgement first, because installing a KEK may invalidate `index`.
         let acknowledgement = self.acknowledge(index, number);
         let spi = self.keks.get_mut(index).map(|held| {
             held.applied = Some((number, sha256(&[message])));
@@ -205,7 +209,7 @@ impl Receiver {
     }
 }
 
-/// What an authentic message says, checked.
+/// Validated content of an authenticated PUSH.
 struct Content {
     deletes: Vec<Delete>,
     policy: Option<GroupPolicy>,
@@ -214,7 +218,7 @@ struct Content {
 }
 
 impl Held {
-    /// The number of a message that is new and has the right signature.
+    /// Checks a PUSH for replay, verifies its signature and returns its sequence number.
     fn verify(
         &self,
         header: &Header,
@@ -239,7 +243,8 @@ impl Held {
         let octets = payloads.octets();
         let signed = octets.len().saturating_sub(signature.octets.len());
         let signed = octets.get(..signed).unwrap_or_default();
-        // RFC 6407 §4 does not say whether the signed length counts the padding.
+        // RFC 6407 §4 does not specify whether the signed header length includes the padding, so
+        // try both.
         let lengths = [HEADER_LENGTH.saturating_add(octets.len()), length];
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {

@@ -26,7 +26,8 @@ fn pair(member: initiator::Config, server: Option<Credentials>, seed: u64) -> Pa
     pair
 }
 
-/// Why the key server refuses a member, for all its repetitions.
+/// Runs a registration that must fail, and returns the key server's rejection reasons, including
+/// those for retransmissions.
 fn refusals(member: initiator::Config, server: Option<Credentials>) -> Vec<RejectReason> {
     let mut pair = pair(member, server, 1);
     assert!(matches!(pair.outcome(), Event::Failed(_)));

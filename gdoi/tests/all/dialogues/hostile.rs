@@ -1,4 +1,4 @@
-//! Messages that prove nothing change nothing, and are met by silence.
+//! Tests that unauthenticated messages change no state and get no response.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,10 +14,11 @@ fn no_changed_bit_in_an_encrypted_message_gets_an_answer() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.registered();
     let wire = pair.wire.clone();
-    // Of each encrypted message some bits everywhere behind the header.
+    // Flip bits throughout the body of each encrypted request.
     for number in [4, 6, 8] {
         let mut fresh = Pair::new(member_config(), server_config());
-        // The same seed gives the same messages; this one is still to come.
+        // The same seed produces the same messages. Run until the target message is sent but not
+        // yet delivered.
         while fresh.wire.len() <= number {
             fresh.run_for(Duration::from_millis(1));
         }
@@ -75,7 +76,7 @@ fn half_open_associations_are_limited_and_end() {
     assert_eq!(pair.server.association_counts(), (3, 3));
     pair.collect();
     assert_eq!(pair.rejections(), ["half_open_limit", "half_open_limit"]);
-    // The member comes later, and takes the place of the oldest.
+    // After the grace period, a new request evicts the oldest half-open SA.
     pair.run_for(Duration::from_secs(3));
     pair.inject_to_server(member_address(), &opening);
     assert_eq!(pair.server.association_counts(), (3, 3));

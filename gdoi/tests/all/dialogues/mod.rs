@@ -1,4 +1,4 @@
-//! Whole exchanges between our two ends.
+//! Tests of complete exchanges between the initiator and the responder.
 
 mod certificates;
 mod hostile;

@@ -1,4 +1,4 @@
-//! Registrations through translators of addresses (RFC 3947).
+//! Tests of registration through NAT (RFC 3947).
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -22,7 +22,7 @@ impl PreSharedKeys for AnyAddress {
     }
 }
 
-/// What each end looks like from the other.
+/// The address of each peer as seen by the other peer.
 struct Way {
     member: fn(SocketAddr) -> SocketAddr,
     server: IpAddr,
@@ -32,7 +32,8 @@ fn translated(inside: SocketAddr) -> SocketAddr {
     (TRANSLATOR, 40_000 + inside.port()).into()
 }
 
-/// The member after all has been said, and its request if it got keys.
+/// Runs a registration to completion. Returns the initiator and, if the registration succeeded, the
+/// request seen by the key server.
 fn register(config: initiator::Config, way: &Way) -> (Initiator, Option<RegistrationRequest>) {
     let (now, entropy) = (Instant::now(), &mut SeededEntropy::new(3));
     let mut server = Responder::new(responder::Config::new(Box::new(AnyAddress(shared_key()))));
@@ -93,7 +94,7 @@ fn without_a_nat_the_ports_stay() {
 
 #[test]
 fn a_member_behind_a_nat_moves_to_port_4500_and_is_known_by_the_address_of_its_key() {
-    // The second translator happens to choose the port that otherwise means a marker.
+    // The second NAT maps the initial source port to 4500, which normally implies a non-ESP marker.
     let to_4500 = |inside: SocketAddr| (TRANSLATOR, 4500 + inside.port() - 848).into();
     for member in [translated, to_4500] {
         let way = Way {

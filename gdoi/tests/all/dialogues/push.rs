@@ -1,4 +1,4 @@
-//! Rekeys of a group, from the key server's builder to a member's KEKs.
+//! Tests of GROUPKEY-PUSH, from building on the key server to processing on the member.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::support::{Pair, member_address, member_config, server_config};
 const NEW_KEK: RekeySpi = RekeySpi([9; 16]);
 const NEW_TEK: Spi = Spi(0xabcd_0001);
 
-/// A member that registered when the last rekey had the number 4.
+/// Returns the current time and a receiver that registered at sequence number 4.
 fn member() -> (Instant, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
     let registration = pair.registered();
@@ -114,7 +114,7 @@ fn numbers_rise_under_each_kek_and_a_new_one_may_begin_anywhere() {
     let late = member.handle(now, &tek(KEK, 8)).err();
     assert_eq!(late, Some(PushError::Replayed { sequence, last }));
 
-    // A new KEK under the old one, without the key that signs: it stays.
+    // Send a new KEK under the old KEK. The signature key is omitted, so the new KEK inherits it.
     let policy = GroupPolicy {
         kek: Some(kek_policy(NEW_KEK, HashAlgorithm::Sha256)),
         ..GroupPolicy::default()
@@ -136,7 +136,7 @@ fn numbers_rise_under_each_kek_and_a_new_one_may_begin_anywhere() {
     assert_eq!(member.current().map(|(spi, _)| spi), Some(NEW_KEK));
     let first = accepted(member.handle(now, &tek(NEW_KEK, 0)));
     assert_eq!(first.sequence, 0);
-    // The old one goes on until it is deleted.
+    // The old KEK remains usable until it is deleted.
     accepted(member.handle(now, &tek(KEK, 11)));
     let deletes = [Delete::Keks(vec![KEK])];
     let message = PushMessage {
@@ -317,7 +317,7 @@ fn keys_that_do_not_fit_are_never_sent() {
         ("Sender-IDs may not come by a rekey", |_, keys| {
             keys.sender_ids = group::keys().sender_ids;
         }),
-        // Members that make an SA of each would use IVs twice.
+        // A member that creates one SA per policy would reuse IVs.
         ("that of one SA TEK only", |policy, _| {
             policy.teks.push(policy.teks[0].clone());
         }),

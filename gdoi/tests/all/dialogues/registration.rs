@@ -1,4 +1,4 @@
-//! Main mode and GROUPKEY-PULL, as they should go.
+//! Tests of main mode and GROUPKEY-PULL over a reliable link.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ fn a_member_gets_policy_and_keys_and_the_key_server_knows_who_it_is() {
     assert_eq!(request.remote, member_address());
     assert_eq!(pair.accepted, [1]);
     assert_eq!(pair.server.association_counts(), (1, 0));
-    // Six messages of main mode, four of the registration, and no other.
+    // Expect exactly six main mode messages and four GROUPKEY-PULL messages.
     assert_eq!(pair.wire.len(), 10);
     let version = |message: &(bool, Vec<u8>)| message.1[VERSION_OFFSET] == VERSION;
     assert!(pair.wire.iter().all(version));

@@ -1,4 +1,4 @@
-//! Datagrams that are lost, repeated, late or damaged.
+//! Tests with lost, duplicated, delayed and corrupted datagrams.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ fn requests_that_come_again_get_the_same_answer_and_ask_nobody_twice() {
         pair.inject_to_server(member_address(), request);
     }
     pair.collect();
-    // The last of each exchange is answered; what came before it has served.
+    // Only the last request of each exchange gets a response. Earlier requests are ignored.
     assert_eq!(pair.wire.len(), 12);
     assert_eq!(pair.wire.last(), Some(&answer));
     assert_eq!((pair.requests.len(), pair.accepted.len()), (1, 1));

@@ -1,4 +1,4 @@
-//! Properties over all values and over all octets.
+//! Property tests with arbitrary values and arbitrary bytes.
 
 use gdoi::push::acknowledgement;
 use gdoi::wire::{Chain, End, ExchangeType, Header, PayloadType, Payloads};
@@ -18,7 +18,8 @@ proptest! {
         prop_assert!(parse(content.parser(), &body) == Ok(content));
     }
 
-    /// The last attributes or SPIs of a body may be left out, but never a part of one.
+    /// Truncation may drop whole trailing attributes or SPIs, but a partial attribute or SPI must
+    /// not parse.
     #[test]
     fn a_body_that_is_cut_or_longer_never_reads_as_the_same(content in content(), at in any::<prop::sample::Index>()) {
         let mut body = content.write().expect("fits");
@@ -62,7 +63,7 @@ proptest! {
         }
     }
 
-    /// Whatever a parser accepts can be written, and then reads back the same.
+    /// Any payload that a parser accepts must round-trip.
     #[test]
     fn arbitrary_bodies_never_panic_and_what_is_accepted_can_be_written(
         body in vec(any::<u8>(), 0..120),
@@ -74,7 +75,7 @@ proptest! {
         }
     }
 
-    /// Changed octets in a well-formed body reach deep into the nested structures.
+    /// Mutating a well-formed body exercises the parsers of deeply nested structures.
     #[test]
     fn damaged_bodies_never_panic(
         content in content(),

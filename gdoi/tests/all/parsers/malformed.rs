@@ -1,4 +1,5 @@
-//! One broken rule at a time: the error says which field, where, and what was found.
+//! Tests that each violate one format rule. The error must report the field, its offset and the
+//! value found.
 
 use super::parse;
 
@@ -20,7 +21,7 @@ fn refused(parser: usize, body: &str) -> String {
     }
 }
 
-/// An SA payload with one inner payload.
+/// Returns a hex-encoded SA payload body with one nested payload.
 fn sa(payload_type: &str, content: &str) -> String {
     let length = octets(content).len() + 4;
     format!("00000002 00000000 00{payload_type} 0000 0000{length:04x} {content}")

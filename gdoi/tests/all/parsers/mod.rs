@@ -1,5 +1,5 @@
-//! Parsers and writers of every payload: what is written reads back the same, nothing a peer sends can do more than return an
-//! error, and each rule of the format has octets that break only it.
+//! Tests of all payload parsers and writers. Values must round-trip, arbitrary input must not cause
+//! a panic, and each format rule has an input that violates only that rule.
 
 mod arbitrary;
 mod malformed;
@@ -11,7 +11,7 @@ use gdoi::wire::{
 };
 use gikev2::wire::{Identification, WriteError};
 
-/// The content of a payload, of whatever type.
+/// A parsed payload of any type.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     Offer(Phase1Offer),
@@ -25,7 +25,8 @@ pub(crate) enum Content {
 
 type Parser = fn(&Payload<'_>) -> Result<Content, WireError>;
 
-/// How to read each type. An SA payload has one content in phase 1 and another in GDOI.
+/// Parser for each payload type. The SA payload appears twice, because its format differs between
+/// phase 1 and GDOI.
 pub(crate) const PARSERS: [(PayloadType, Parser); 7] = [
     (PayloadType::SECURITY_ASSOCIATION, |payload| {
         Phase1Offer::parse(payload).map(Content::Offer)
@@ -52,7 +53,7 @@ pub(crate) const PARSERS: [(PayloadType, Parser); 7] = [
 ];
 
 impl Content {
-    /// Which of [`PARSERS`] reads it.
+    /// Returns the index of this payload's parser in [`PARSERS`].
     pub(crate) fn parser(&self) -> usize {
         match self {
             Self::Offer(_) => 0,
@@ -65,7 +66,7 @@ impl Content {
         }
     }
 
-    /// The body of its payload.
+    /// Encodes the payload body.
     pub(crate) fn write(&self) -> Result<Vec<u8>, WriteError> {
         let mut writer = Writer::new();
         match self {
@@ -81,7 +82,7 @@ impl Content {
     }
 }
 
-/// Reads a payload with this body.
+/// Parses `body` with the parser at index `parser`.
 pub(crate) fn parse(parser: usize, body: &[u8]) -> Result<Content, WireError> {
     let (payload_type, parse) = PARSERS[parser];
     let mut chain = Chain::new();

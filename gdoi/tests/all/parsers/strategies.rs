@@ -1,4 +1,4 @@
-//! Values of every payload.
+//! Proptest strategies for every payload type.
 
 use gdoi::crypto::{AesKeyLength, HashAlgorithm};
 use gdoi::wire::{
@@ -38,7 +38,7 @@ fn offer() -> impl Strategy<Value = Phase1Offer> {
 
 fn endpoint() -> impl Strategy<Value = Endpoint> {
     let v4 = (any::<u32>(), any::<u32>(), 0..33_u32).prop_map(|(one, other, hosts)| {
-        // A range, a subnet or one address.
+        // Generate a range, a subnet or a single address.
         let mask = u32::try_from((1_u64 << hosts) - 1).expect("at most 32 bits");
         let (first, last) = match one % 3 {
             0 => (one.min(other), one.max(other)),
@@ -113,7 +113,7 @@ fn tek_policy() -> impl Strategy<Value = TekPolicy> {
                 (transform, encapsulation, address_preservation, direction),
                 (lifetime_seconds, lifetime_kilobytes),
             )| TekPolicy {
-                // Each gets its own below.
+                // Placeholder: `policy` assigns a unique SPI to each TEK.
                 spi: Spi(0),
                 protocol,
                 source,

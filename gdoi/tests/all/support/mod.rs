@@ -1,5 +1,6 @@
-//! Both ends in one virtual world: a link that loses, repeats, delays and damages, a clock that jumps from event to event, and
-//! random octets from a seed. Nothing here sleeps.
+//! Deterministic simulation of an initiator and a responder. The link can drop, duplicate, delay
+//! and corrupt datagrams. Entropy is seeded, and the virtual clock jumps to the next event without
+//! sleeping.
 
 pub(crate) use test_support::gdoi::{group, pki};
 
@@ -31,7 +32,7 @@ pub(crate) fn shared_key() -> Secret {
     Secret::from_slice(b"correct horse battery staple 0001")
 }
 
-/// One key for the one member.
+/// Key store with a pre-shared key for the test member's address only.
 pub(crate) struct OneKey(pub(crate) Secret);
 
 impl PreSharedKeys for OneKey {
@@ -48,14 +49,15 @@ pub(crate) fn server_config() -> responder::Config {
     responder::Config::new(Box::new(OneKey(shared_key())))
 }
 
-/// How the link treats datagrams, in percent.
+/// Fault injection settings of the simulated link.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Link {
     pub(crate) lost: u64,
     pub(crate) repeated: u64,
-    /// One bit is another. Only of encrypted messages: the checksum of UDP is all that protects the others.
+    /// Percentage of encrypted datagrams that get one bit flipped. Unencrypted messages are left
+    /// intact, because only the UDP checksum protects them.
     pub(crate) damaged: u64,
-    /// Each datagram takes between 5 ms and this much longer, so that later ones overtake it.
+    /// Maximum random delay added to the 5 ms base latency. Jitter reorders datagrams.
     pub(crate) jitter: Duration,
 }
 
@@ -64,7 +66,8 @@ struct Flight {
     payload: Vec<u8>,
 }
 
-/// One member and one key server. The owner of each accepts whatever comes, and gives out [`group`].
+/// A simulated member and key server. The member accepts the offered policy, and the key server
+/// serves the test [`group`].
 pub(crate) struct Pair {
     pub(crate) now: Instant,
     pub(crate) entropy: SeededEntropy,
@@ -73,16 +76,16 @@ pub(crate) struct Pair {
     pub(crate) server: Responder,
     pub(crate) offer: fn() -> GroupPolicy,
     pub(crate) keys: fn() -> KeyDownload,
-    /// Sender-IDs that the member asks for.
+    /// Number of Sender-IDs that the member requests.
     pub(crate) wanted: u16,
     pub(crate) member_events: Vec<initiator::Event>,
     pub(crate) server_events: Vec<responder::Event>,
     pub(crate) requests: Vec<RegistrationRequest>,
-    /// Sender-IDs that the key server heard of, one entry for each member that accepted.
+    /// Sender-ID count from each `Accepted` event at the key server.
     pub(crate) accepted: Vec<u16>,
-    /// Answers of the key server that it could not give.
+    /// Errors returned when the key server tried to respond.
     pub(crate) errors: Vec<AnswerError>,
-    /// Every datagram sent, before the link did anything to it, and whether the member sent it.
+    /// Every datagram as sent, before fault injection. The flag is `true` if the member sent it.
     pub(crate) wire: Vec<(bool, Vec<u8>)>,
     in_flight: BTreeMap<(Instant, u64), Flight>,
     serial: u64,
@@ -121,7 +124,7 @@ impl Pair {
         }
     }
 
-    /// Lets the world run for `time`.
+    /// Runs the simulation for `duration` of virtual time.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -162,7 +165,7 @@ impl Pair {
         panic!("no event of the member within 90 seconds");
     }
 
-    /// Runs to a successful registration.
+    /// Runs until the member is registered. Panics on any other outcome.
     pub(crate) fn registered(&mut self) -> Box<Registration> {
         match self.outcome() {
             initiator::Event::Registered(registration) => registration,
@@ -170,7 +173,7 @@ impl Pair {
         }
     }
 
-    /// The reasons the key server gave for refusing something.
+    /// Returns the labels of the key server's rejection reasons.
     pub(crate) fn rejections(&self) -> Vec<&'static str> {
         self.server_events
             .iter()
@@ -196,7 +199,7 @@ impl Pair {
             .handle_datagram(now, local, remote, payload, entropy);
     }
 
-    /// Takes what both ends have to say, and puts datagrams on the link.
+    /// Drains the events of both peers and queues their outgoing datagrams on the link.
     pub(crate) fn collect(&mut self) {
         loop {
             let mut quiet = true;

@@ -1,4 +1,4 @@
-//! Which names an authority may certify (RFC 5280 §4.2.1.10).
+//! X.509 name constraints (RFC 5280 §4.2.1.10).
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, GeneralSubtree};
@@ -7,7 +7,8 @@ use x509_parser::x509::X509Name;
 use super::link::subject;
 use super::{CertificateError, name};
 
-/// Checks all names in `certificate` against the constraints of `authority`, which vouches for it, directly or not.
+/// Checks all names in `certificate` against the name constraints of `ca`, its direct or indirect
+/// issuer.
 pub(super) fn check_names(
     authority: &X509Certificate<'_>,
     certificate: &X509Certificate<'_>,
@@ -35,7 +36,8 @@ pub(super) fn check_names(
         };
         let (permitted, excluded) = (compared(permitted), compared(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
-        // What cannot be compared may be excluded.
+        // Reject a name that cannot be compared with an excluded subtree, because it might be in
+        // that subtree.
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
             return Err(refused());
         }
@@ -47,7 +49,8 @@ fn is_same_kind(one: &GeneralName<'_>, other: &GeneralName<'_>) -> bool {
     std::mem::discriminant(one) == std::mem::discriminant(other)
 }
 
-/// Whether `name` is in the subtree of `base`, which is of the same kind; nothing for kinds that are not compared.
+/// Returns whether `name` is in the subtree `base` of the same name type, or `None` if the type is
+/// unsupported.
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
@@ -82,7 +85,8 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     }
 }
 
-/// `example.com` stands for itself, and for the hosts below it if `below` says so; `.example.com` for those alone.
+/// Returns whether the host `name` matches the constraint `base`. `example.com` matches itself and,
+/// if `allow_subdomains` is set, its subdomains. `.example.com` matches only subdomains.
 fn is_host_within(name: &str, base: &str, below: bool) -> bool {
     let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
     if base.is_empty() || base == name {
@@ -94,7 +98,8 @@ fn is_host_within(name: &str, base: &str, below: bool) -> bool {
     }
 }
 
-/// The parts of a distinguished name, so that two are equal whatever case and kind of text they were written in.
+/// Returns the RDNs of a distinguished name, normalized so that comparison ignores case and ASN.1
+/// string type.
 fn parts(name: &X509Name<'_>) -> Vec<String> {
     name.iter()
         .map(|part| name::part(part).to_lowercase())

@@ -1,123 +1,125 @@
-//! Why a peer's certificate is not accepted, by cause.
+//! Errors from peer certificate validation.
 
 use crate::crypto::signature::SignatureError;
 use crate::wire::IdType;
 
 use super::MOST_LINKS;
 
-/// Why a certificate is not accepted. Names in it come from certificates that parsed, never from raw octets.
+/// A certificate validation error. Names in the error come from parsed certificates, never from raw
+/// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The peer sent none.
+    /// The peer sent no certificate.
     #[error("no certificate")]
     Missing,
-    /// Not a DER X.509 certificate, or too large.
+    /// The certificate is not valid DER X.509, or is too large.
     #[error("certificate {position} cannot be parsed")]
     Malformed {
-        /// Zero is the peer's own.
+        /// Index in the chain, where 0 is the leaf certificate.
         position: usize,
     },
-    /// Its time is over.
+    /// The certificate has expired.
     #[error("`{subject}` expired on {}", moment(*.not_after))]
     Expired {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// Its end, in seconds since 1970.
+        /// The expiry time, in Unix seconds.
         not_after: i64,
     },
-    /// Its time has not come.
+    /// The certificate is not yet valid.
     #[error("`{subject}` is valid only from {}", moment(*.not_before))]
     NotYetValid {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// Its beginning, in seconds since 1970.
+        /// The start of the validity period, in Unix seconds.
         not_before: i64,
     },
-    /// No trust anchor and no certificate the peer sent issued it.
+    /// The issuer is neither a trust anchor nor among the certificates that the peer sent.
     #[error("`{subject}` was issued by `{issuer}`, which is not trusted here")]
     UnknownIssuer {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// The issuer it names.
+        /// The certificate's issuer name.
         issuer: String,
     },
-    /// Its issuer is known by name, but did not sign it: changed on the way, made by somebody else of the same name, or
-    /// signed with an algorithm that is not accepted.
+    /// The issuer name is known, but the signature does not verify. The certificate was modified,
+    /// issued by a different CA with the same name, or signed with an unsupported algorithm.
     #[error("the signature of `{issuer}` on `{subject}` does not verify")]
     BadSignature {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// The issuer it names.
+        /// The certificate's issuer name.
         issuer: String,
     },
     /// The path to a trust anchor is longer than allowed.
     #[error("the path to a trust anchor is longer than {limit} certificates", limit = MOST_LINKS)]
     TooLong,
-    /// A certificate in the path may not do what it does there.
+    /// A certificate's key usage or basic constraints do not permit its role in the path.
     #[error("`{subject}` may not {purpose}")]
     Purpose {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// What it may not do.
+        /// The operation that the certificate does not permit.
         purpose: &'static str,
     },
-    /// Its public key is not of a kind we accept.
+    /// The certificate's public key has an unsupported type or size.
     #[error("the key of `{subject}` is not accepted")]
     Key {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// Why.
+        /// The reason the key was rejected.
         #[source]
         cause: SignatureError,
     },
-    /// An authority in the path may not vouch for such names.
+    /// The certificate violates the name constraints of a CA in the path.
     #[error("`{authority}` may not vouch for a name of `{subject}` (name constraints)")]
     NameForbidden {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// The authority.
+        /// The subject of the CA that sets the name constraints.
         authority: String,
     },
-    /// Its issuer took it back.
+    /// The certificate has been revoked.
     #[error("`{issuer}` has revoked the certificate of `{subject}`")]
     Revoked {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// Its issuer.
+        /// The certificate's issuer name.
         issuer: String,
     },
-    /// A revocation list cannot be used, so that it is not known what was revoked.
+    /// A CRL is unusable, so the revocation status is unknown.
     #[error("the revocation list of `{issuer}` {problem}")]
     RevocationList {
-        /// Whose list.
+        /// The CRL's issuer name.
         issuer: String,
-        /// What is wrong with it.
+        /// The reason the CRL is unusable.
         problem: &'static str,
     },
-    /// It has a critical extension that we do not understand.
+    /// The certificate has an unsupported critical extension.
     #[error("`{subject}` has a critical extension that is not understood")]
     CriticalExtension {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
     },
-    /// It does not vouch for the identity its holder claims.
+    /// The certificate does not match the identity that the peer claims.
     #[error("`{subject}` does not cover the identity {claimed}")]
     NameNotCovered {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// The kind of the identity claimed.
+        /// The ID type of the claimed identity.
         claimed: IdType,
     },
 }
 
 impl CertificateError {
-    /// Whether it is the date alone that is wrong, by this clock.
+    /// Returns whether the certificate is expired or not yet valid according to the local clock.
     pub fn is_temporal(&self) -> bool {
         matches!(self, Self::Expired { .. } | Self::NotYetValid { .. })
     }
 }
 
-/// Date and time of day, in UTC. A certificate's own limits always have one; what is beyond the calendar stays a number.
+/// Formats Unix seconds as a UTC date and time. Falls back to the raw number if it is out of range,
+/// which does not happen for certificate validity times.
 fn moment(seconds: i64) -> String {
     let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
         return format!("second {seconds} since 1970");

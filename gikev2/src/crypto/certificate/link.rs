@@ -1,4 +1,5 @@
-//! One link of a certificate path: who issued a certificate, and what it may be used for (RFC 5280 §6.1).
+//! Per-certificate checks of path validation: issuer signature, validity and permitted usage
+//! (RFC 5280 §6.1).
 
 use aws_lc_rs::signature::{
     RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512,
@@ -12,10 +13,10 @@ use crate::crypto::signature::SignatureAlgorithm;
 
 use super::{CertificateError, name};
 
-/// Most octets of one certificate.
+/// Maximum size of a certificate in bytes.
 const MOST_OCTETS: usize = 16 * 1024;
 
-/// Reads one certificate. `position` is for the message.
+/// Parses a DER certificate. `position` is only used in the error.
 pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, CertificateError> {
     let malformed = CertificateError::Malformed { position };
     if der.len() > MOST_OCTETS {
@@ -27,12 +28,12 @@ pub(super) fn parse(der: &[u8], position: usize) -> Result<X509Certificate<'_>, 
     }
 }
 
-/// The subject as text.
+/// Returns the certificate's subject as an RFC 4514 string.
 pub(super) fn subject(certificate: &X509Certificate<'_>) -> String {
     name::text(certificate.subject())
 }
 
-/// The certified key, if it is of a kind we accept.
+/// Returns the certificate's public key, or an error if the key is unsupported.
 pub(super) fn public_key(certificate: &X509Certificate<'_>) -> Result<PublicKey, CertificateError> {
     PublicKey::from_spki(certificate.public_key().raw).map_err(|cause| CertificateError::Key {
         subject: subject(certificate),
@@ -40,28 +41,30 @@ pub(super) fn public_key(certificate: &X509Certificate<'_>) -> Result<PublicKey,
     })
 }
 
-/// Whether `issuer` is named by `certificate` as its issuer.
+/// Returns whether the issuer name of `certificate` equals the subject of `issuer`.
 fn names(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     issuer.subject().as_raw() == certificate.issuer().as_raw()
 }
 
-/// Whether `issuer` is named by `certificate` as its issuer and signed it.
+/// Returns whether `certificate` names `issuer` as its issuer and has a valid signature from it.
 pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
     if !names(certificate, issuer) {
         return false;
     }
-    // A signature is whole octets. Bits said to be unused would make a second certificate of the same signature.
+    // A signature is a whole number of bytes. Allowing unused bits would let two different
+    // encodings share one signature.
     if certificate.signature_value.unused_bits != 0 {
         return false;
     }
     let Ok(key) = PublicKey::from_spki(issuer.public_key().raw) else {
         return false;
     };
-    // RFC 5280 §4.1.1.2: the algorithm outside of what is signed must be the one inside.
+    // The outer signatureAlgorithm must equal the algorithm in the tbsCertificate
+    // (RFC 5280 §4.1.1.2).
     if certificate.signature_algorithm != certificate.tbs_certificate.signature {
         return false;
     }
-    // A certificate is a SEQUENCE of what is signed, the algorithm and the signature.
+    // A certificate is a SEQUENCE of tbsCertificate, signatureAlgorithm and signatureValue.
     let signed: &[u8] = certificate.tbs_certificate.as_ref();
     let behind = content(certificate.as_raw()).and_then(|inside| inside.get(signed.len()..));
     let Some(algorithm) = behind.and_then(|behind| signature_algorithm(&key, behind)) else {
@@ -71,7 +74,8 @@ pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate
     key.verify_with(algorithm, signed, signature).is_ok()
 }
 
-/// Why none of the `known` authorities issued `certificate`.
+/// Returns the error for a `certificate` that none of the `known` CAs issued: bad signature or
+/// unknown issuer.
 pub(super) fn not_issued<'a, 'c: 'a>(
     certificate: &X509Certificate<'_>,
     mut known: impl Iterator<Item = &'a X509Certificate<'c>>,
@@ -84,8 +88,10 @@ pub(super) fn not_issued<'a, 'c: 'a>(
     CertificateError::UnknownIssuer { subject, issuer }
 }
 
-/// The algorithm an authority signed with, which is `behind` what it signed. PKCS#1 v1.5 with SHA-2 is accepted here, because
-/// authorities use it; in AUTH payloads it is not.
+/// Parses the CA's signature algorithm from `after_tbs`, the bytes that follow the signed part.
+///
+/// PKCS#1 v1.5 with SHA-2 is accepted here because CAs use it, although it is rejected in AUTH
+/// payloads.
 pub(super) fn signature_algorithm(
     key: &PublicKey,
     behind: &[u8],
@@ -110,7 +116,7 @@ const fn pkcs1_identifier(hash: u8) -> [u8; 15] {
     ]
 }
 
-/// Whether the time is right, in seconds since 1970.
+/// Checks that the certificate is valid at `now`, in Unix seconds.
 pub(super) fn check_validity(
     certificate: &X509Certificate<'_>,
     now: i64,
@@ -133,7 +139,8 @@ pub(super) fn check_validity(
     Ok(())
 }
 
-/// A critical extension must be one that this module checks (RFC 5280 §4.2). Extended key usage is not looked at.
+/// Rejects critical extensions that this module does not process (RFC 5280 §4.2). Extended key
+/// usage is not processed.
 pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     const UNDERSTOOD: [&str; 4] = ["2.5.29.15", "2.5.29.17", "2.5.29.19", "2.5.29.30"];
     let understood = certificate
@@ -149,7 +156,8 @@ pub(super) fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), 
     })
 }
 
-/// The peer's own certificate: where it restricts its use, signing must be allowed.
+/// Checks that a leaf certificate has a supported key and that its key usage, if present, allows
+/// signing.
 pub(super) fn may_authenticate(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
     public_key(certificate)?;
     match certificate.key_usage() {
@@ -164,7 +172,7 @@ pub(super) fn may_authenticate(certificate: &X509Certificate<'_>) -> Result<(), 
     }
 }
 
-/// An authority with `below` authorities between it and the peer's certificate.
+/// Checks that `certificate` may act as a CA with `depth` intermediate CAs between it and the leaf.
 pub(super) fn may_issue(
     certificate: &X509Certificate<'_>,
     below: usize,

@@ -1,6 +1,7 @@
-//! Certificates of IKE peers (RFC 5280, RFC 4945): a path to a trust anchor, and the names it vouches for.
+//! Certificate path validation and identity matching for IKE peers (RFC 5280, RFC 4945).
 //!
-//! Revocation lists hold if they are given; none is looked up, since what the product issues itself is short-lived.
+//! Configured CRLs are enforced. CRLs are never fetched, because the certificates that getvpn
+//! issues are short-lived.
 
 mod constraint;
 mod error;
@@ -27,23 +28,23 @@ pub(crate) use own::can_prove;
 use peer::describe;
 use revocation::{RevocationList, check_revocation};
 
-/// Most certificates between the peer's and the trust anchor, the peer's included.
+/// Maximum number of certificates in a path, including the leaf and excluding the trust anchor.
 const MOST_LINKS: usize = 8;
 
-/// The subject of a certificate (DER) as RFC 4514 writes it, whoever issued it.
+/// Returns the subject of a DER certificate as an RFC 4514 string, without verifying the issuer.
 ///
 /// # Errors
-/// [`CertificateError`] when it cannot be parsed.
+/// [`CertificateError`] if the certificate cannot be parsed.
 pub fn subject(der: &[u8]) -> Result<String, CertificateError> {
     parse(der, 0).map(|certificate| link::subject(&certificate))
 }
 
-/// The subject of a certificate (DER) as DER Name.
+/// Returns the subject of a DER certificate as a DER-encoded Name.
 pub(crate) fn subject_der(der: &[u8]) -> Result<Vec<u8>, CertificateError> {
     parse(der, 0).map(|certificate| certificate.subject().as_raw().to_vec())
 }
 
-/// The authorities whose certificates are accepted.
+/// The trusted CA certificates and the CRLs to enforce.
 #[derive(Debug, Clone, Default)]
 pub struct TrustAnchors {
     anchors: Vec<Vec<u8>>,
@@ -52,10 +53,11 @@ pub struct TrustAnchors {
 }
 
 impl TrustAnchors {
-    /// Takes DER certificates of authorities.
+    /// Creates trust anchors from DER-encoded CA certificates.
     ///
     /// # Errors
-    /// [`CertificateError`] when one cannot be parsed or is no authority; its position is in the message.
+    /// [`CertificateError`] if a certificate cannot be parsed or is not a CA. The error identifies
+    /// the certificate by position or subject.
     pub fn new(certificates: impl IntoIterator<Item = Vec<u8>>) -> Result<Self, CertificateError> {
         let mut anchors = Self::default();
         for (position, der) in certificates.into_iter().enumerate() {
@@ -70,7 +72,7 @@ impl TrustAnchors {
         Ok(anchors)
     }
 
-    /// Takes DER revocation lists of these authorities, or of those between them and peers.
+    /// Sets the DER-encoded CRLs, which may be issued by trust anchors or intermediate CAs.
     ///
     /// # Errors
     /// [`CertificateError::RevocationList`].
@@ -92,23 +94,27 @@ impl TrustAnchors {
             .collect()
     }
 
-    /// The SHA-1 hashes of the authorities' SubjectPublicKeyInfo, one after the other: the content of a certificate
-    /// request (RFC 7296 §3.7).
+    /// Returns the concatenated SHA-1 hashes of each CA's SubjectPublicKeyInfo, for a CERTREQ
+    /// payload (RFC 7296 §3.7).
     pub fn key_hashes(&self) -> Vec<u8> {
         self.key_hashes.clone()
     }
 
-    /// The authorities' subjects, each as DER Name: what certificate requests of IKEv1 name (RFC 2408 §3.10).
+    /// Returns each CA's subject as a DER-encoded Name, for IKEv1 certificate requests
+    /// (RFC 2408 §3.10).
     pub fn subjects(&self) -> Vec<Vec<u8>> {
         let anchors = self.anchors.iter();
         anchors.filter_map(|der| subject_der(der).ok()).collect()
     }
 
-    /// Follows `chain` (the peer's own certificate first, others in any order) to a trust anchor and checks every
-    /// link: signature, validity at `unix_time` (seconds), purpose, path length, names, revocation, key sizes.
+    /// Builds and validates a path from `chain` (leaf first, the rest in any order) to a trust
+    /// anchor.
+    ///
+    /// Checks each certificate's signature, validity at `unix_time` (seconds), key usage, path
+    /// length, name constraints, revocation and key size.
     ///
     /// # Errors
-    /// [`CertificateError`], for the first link that fails.
+    /// [`CertificateError`] for the first certificate that fails a check.
     pub fn verify(
         &self,
         chain: &[&[u8]],
@@ -148,14 +154,16 @@ impl TrustAnchors {
         Err(CertificateError::TooLong)
     }
 
-    /// Whether `issuer` vouches for the names in `path`, and still for the certificate that it issued, the last one.
+    /// Checks `path` against the name constraints of `issuer`, and checks that `issuer` has not
+    /// revoked the last certificate in `path`.
     fn check_issuer(
         &self,
         issuer: &X509Certificate<'_>,
         path: &[&X509Certificate<'_>],
     ) -> Result<(), CertificateError> {
         for (place, certificate) in path.iter().enumerate() {
-            // An authority may certify its next key under its own name (RFC 5280 §6.1.3 b).
+            // Self-issued CA certificates, used for key rollover, are exempt from name constraints
+            // (RFC 5280 §6.1.3 b).
             if place == 0 || certificate.subject() != certificate.issuer() {
                 check_names(issuer, certificate)?;
             }

@@ -1,13 +1,16 @@
-//! Names in certificates as text (RFC 4514): for people, and for the patterns that say who may join.
+//! Formats distinguished names as RFC 4514 strings, for display and for matching against member
+//! authorization patterns.
 
 use x509_parser::asn1_rs::{Any, BmpString, Oid, Tag, ToDer};
 use x509_parser::objects::{oid_registry, oid2sn};
 use x509_parser::x509::{AttributeTypeAndValue, RelativeDistinguishedName, X509Name};
 
-/// Most characters of a name: whoever wrote a certificate cannot flood a log.
+/// Maximum length of a formatted name in characters, so that a crafted certificate cannot flood the
+/// log.
 const LONGEST: usize = 1024;
 
-/// The name, its last part first. A longer one than fits ends with `…`, so that no pattern takes the cut for its end.
+/// Formats a distinguished name, last RDN first. A truncated name ends with `…`, so that a suffix
+/// pattern cannot match at the truncation point.
 pub(super) fn text(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> = name.iter().map(part).collect();
     parts.reverse();
@@ -18,7 +21,7 @@ pub(super) fn text(name: &X509Name<'_>) -> String {
     text.chars().take(LONGEST).chain(['…']).collect()
 }
 
-/// One part of a name.
+/// Formats a relative distinguished name.
 pub(super) fn part(part: &RelativeDistinguishedName<'_>) -> String {
     let attributes: Vec<String> = part.iter().map(attribute).collect();
     attributes.join("+")
@@ -30,7 +33,8 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     format!("{kind}={value}")
 }
 
-/// The short names of RFC 4514 §3, else the registered one, else the numbers.
+/// Returns the RFC 4514 §3 short name of an attribute type, falling back to its registered name and
+/// then to the dotted OID.
 fn kind(kind: &Oid<'_>) -> String {
     let numbers = kind.to_id_string();
     let name = match numbers.as_str() {
@@ -48,7 +52,8 @@ fn kind(kind: &Oid<'_>) -> String {
     name.to_owned()
 }
 
-/// Text with special characters escaped; `#` and the DER encoding in hexadecimal for what is no text.
+/// Formats an attribute value. Strings are escaped. Other values are written as `#` followed by
+/// their hex-encoded DER.
 fn value(value: &Any<'_>) -> String {
     let text = match value.tag() {
         Tag::BmpString => BmpString::try_from(value).ok().map(|text| text.string()),
@@ -69,8 +74,10 @@ fn value(value: &Any<'_>) -> String {
     }
 }
 
-/// Of the two ways of RFC 4514 §2.4 always the one with hexadecimal digits: a `,`, `+` or `=` in the text of a name is then
-/// never part of a value, and a pattern such as `*,OU=Branches` finds no comma inside of one.
+/// Escapes special characters, always using the hex form of RFC 4514 §2.4.
+///
+/// An escaped value never contains a literal `,`, `+` or `=`, so a pattern such as `*,OU=Branches`
+/// cannot match inside a value.
 fn escaped(text: &str) -> String {
     text.char_indices()
         .map(|(at, character)| {
@@ -89,7 +96,7 @@ fn escaped(text: &str) -> String {
         .collect()
 }
 
-/// Two digits for each octet, with `before` before each.
+/// Encodes each byte as `prefix` followed by two hex digits.
 fn hexadecimal(before: &str, octets: &[u8]) -> String {
     octets
         .iter()

@@ -1,4 +1,4 @@
-//! Our own certificate, looked at before a peer refuses it.
+//! Checks the local certificate for problems that would make peers reject it.
 
 use crate::crypto::public_key::PublicKey;
 use crate::wire::Identification;
@@ -7,52 +7,54 @@ use super::CertificateError;
 use super::link::{may_authenticate, parse, public_key, subject};
 use super::peer::describe;
 
-/// Why no peer will ever accept a certificate as a proof of our identity, whomever it trusts.
+/// A problem with the local certificate that makes every peer reject it, regardless of trust
+/// anchors.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OwnCertificateError {
-    /// The key is that of another certificate in the chain.
+    /// The private key matches a certificate that is not first in the chain.
     #[error(
         "the certificates are in the wrong order: put number {number}, `{subject}`, first, since the key is that of it"
     )]
     Order {
-        /// Whose certificate has the key.
+        /// The subject of the certificate that matches the private key.
         subject: String,
-        /// Its place, from 1.
+        /// The 1-based position of the matching certificate in the chain.
         number: usize,
     },
-    /// The key is that of none.
+    /// The private key matches no certificate in the chain.
     #[error("the key is not that of the certificate `{subject}`; replace both files")]
     Key {
-        /// Whose certificate comes first.
+        /// The subject of the first certificate in the chain.
         subject: String,
     },
-    /// It is an authority's.
+    /// A CA certificate was configured in place of a leaf certificate.
     #[error("the certificate is that of the authority `{subject}`; let it issue one for this host")]
     Authority {
-        /// The authority.
+        /// The CA's subject.
         subject: String,
     },
-    /// It has other names.
+    /// The certificate does not match the configured identity.
     #[error(
         "the certificate `{subject}` does not prove the identity {identity}, but {}; get one with that name as \
          subjectAltName, or change `identity`",
         listed(.names)
     )]
     Name {
-        /// Whose certificate.
+        /// The certificate's subject.
         subject: String,
-        /// Who we claim to be.
+        /// The configured local identity.
         identity: Identification,
-        /// What it proves beside its subject.
+        /// The certificate's subject alternative names.
         names: Vec<Identification>,
     },
-    /// It cannot be read, or may not sign.
+    /// The certificate cannot be parsed, or its key usage does not allow signing.
     #[error(transparent)]
     Unusable(#[from] CertificateError),
 }
 
 impl OwnCertificateError {
-    /// Whether key and certificates do not belong together or cannot be read. Otherwise it is name or purpose that is wrong.
+    /// Returns whether the key and certificate files are mismatched or malformed, as opposed to
+    /// having the wrong name or key usage.
     pub fn is_in_files(&self) -> bool {
         match self {
             Self::Order { .. } | Self::Key { .. } => true,
@@ -62,11 +64,11 @@ impl OwnCertificateError {
     }
 }
 
-/// Whether the first of `chain` can prove `identity` with the key whose SubjectPublicKeyInfo is `key`. Neither time nor issuers
-/// are looked at.
+/// Checks that the first certificate in `chain` can authenticate `identity` and matches the
+/// SubjectPublicKeyInfo `key`. Validity periods and issuers are not checked.
 ///
 /// # Errors
-/// [`OwnCertificateError`].
+/// [`LocalCertificateError`].
 pub(crate) fn can_prove(
     chain: &[Vec<u8>],
     key: &[u8],
@@ -110,7 +112,7 @@ pub(crate) fn can_prove(
 }
 
 fn listed(names: &[Identification]) -> String {
-    /// More would not help.
+    /// Maximum number of names to list in an error message.
     const MOST: usize = 4;
     if names.is_empty() {
         return "its subject alone".to_owned();

@@ -1,4 +1,4 @@
-//! A certificate that leads to a trust anchor, and the identities it vouches for (RFC 4945 §3.1).
+//! Verified peer certificates and the identities that they are valid for (RFC 4945 §3.1).
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -9,7 +9,7 @@ use crate::wire::{IdType, Identification};
 use super::CertificateError;
 use super::link::{public_key, subject};
 
-/// A peer's certificate that leads to a trust anchor.
+/// A peer certificate that chains to a trust anchor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerCertificate {
     der: Vec<u8>,
@@ -21,38 +21,41 @@ pub struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// The DER certificate.
+    /// Returns the DER-encoded certificate.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
 
-    /// The subject as RFC 4514 writes it, for people and patterns. A `,`, `+` or `=` in it is never part of a value.
+    /// Returns the subject as an RFC 4514 string, for display and pattern matching. Any `,`, `+` or
+    /// `=` inside a value is hex-escaped.
     pub fn subject(&self) -> &str {
         &self.subject
     }
 
-    /// The subject, as DER Name.
+    /// Returns the subject as a DER-encoded Name.
     pub fn subject_der(&self) -> &[u8] {
         &self.subject_der
     }
 
-    /// The subjectAltName entries that can be an IKE identity.
+    /// Returns the subjectAltName entries that can be used as an IKE identity.
     pub fn names(&self) -> &[Identification] {
         &self.names
     }
 
-    /// The certified key.
+    /// Returns the certificate's public key.
     pub fn public_key(&self) -> &PublicKey {
         &self.public_key
     }
 
-    /// When it, or the first of those that vouch for it, expires, in seconds since 1970.
+    /// Returns the earliest expiry time of any certificate in the path, in Unix seconds.
     pub fn not_after(&self) -> i64 {
         self.not_after
     }
 
-    /// Whether it vouches for `identity`: a distinguished name equals the subject, anything else equals a
-    /// subjectAltName of the same kind (RFC 4945 §3.1). Names of hosts compare without case.
+    /// Checks that the certificate is valid for `identity` (RFC 4945 §3.1).
+    ///
+    /// A distinguished name must equal the subject. Any other identity must equal a subjectAltName
+    /// of the same type. Host names are compared case-insensitively.
     ///
     /// # Errors
     /// [`CertificateError::NameNotCovered`].
@@ -74,7 +77,8 @@ impl PeerCertificate {
     }
 }
 
-/// What is kept of a verified certificate. The first of its path expires at `not_after`.
+/// Builds a `PeerCertificate` from a verified certificate. `not_after` is the earliest expiry time
+/// in its path.
 pub(super) fn describe(
     certificate: &X509Certificate<'_>,
     not_after: i64,

@@ -1,4 +1,4 @@
-//! Revocation lists (RFC 5280 §5): certificates that authorities took back.
+//! Certificate revocation lists (RFC 5280 §5).
 
 use std::collections::BTreeSet;
 
@@ -12,23 +12,23 @@ use super::CertificateError;
 use super::link::{public_key, signature_algorithm, subject};
 use super::name;
 
-/// One list, as far as it is needed.
+/// The parts of a CRL that revocation checks need.
 #[derive(Debug, Clone)]
 pub(super) struct RevocationList {
-    /// DER Name.
+    /// The issuer as a DER-encoded Name.
     issuer: Vec<u8>,
-    /// Serial numbers.
+    /// Serial numbers of the revoked certificates.
     revoked: BTreeSet<Vec<u8>>,
     signed: Vec<u8>,
-    /// What follows the signed part: the algorithm, and the signature.
+    /// The bytes after the tbsCertList: the signature algorithm and the signature.
     behind: Vec<u8>,
     signature: Vec<u8>,
-    /// The key by which it was verified already: lists may be long.
+    /// The key that has already verified the signature. Cached because CRLs can be large.
     verified_by: Option<PublicKey>,
 }
 
 impl RevocationList {
-    /// Reads a DER list. One of some of an authority's `authorities` must be signed by it.
+    /// Parses a DER-encoded CRL. If its issuer is one of `anchors`, also verifies its signature.
     pub(super) fn new(
         der: &[u8],
         authorities: &[X509Certificate<'_>],
@@ -43,7 +43,7 @@ impl RevocationList {
             issuer: name::text(list.issuer()),
             problem,
         };
-        // Such as lists of changes, or for a part of the certificates.
+        // Reject CRLs with critical extensions, such as delta CRLs and partitioned CRLs.
         let entries = list.iter_revoked_certificates();
         let mut extensions = entries
             .flat_map(|it| it.extensions())
@@ -90,8 +90,10 @@ impl RevocationList {
     }
 }
 
-/// Refuses a certificate that is in a list of its `issuer`. An issuer without lists takes nothing back; one whose lists are not
-/// signed by it may have.
+/// Rejects a certificate that is listed in a CRL of its `issuer`.
+///
+/// Succeeds if the issuer has no CRL. Fails if the issuer has CRLs but none has a valid signature,
+/// because the revocation status is then unknown.
 pub(super) fn check_revocation(
     lists: &[RevocationList],
     issuer: &X509Certificate<'_>,

@@ -1,4 +1,4 @@
-//! The combinations of algorithms that a policy may name, and how they are written.
+//! The IKE SA algorithm suites that a policy can specify, and their string form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,24 +6,25 @@ use std::str::FromStr;
 use crate::crypto::prf::Prf;
 use crate::wire::KeyExchangeMethod;
 
-/// One way to agree on the secret of an IKE SA.
+/// The key exchange method, or hybrid of methods, for an IKE SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum KeyExchangeChoice {
-    /// X25519 in IKE_SA_INIT and ML-KEM-768 in IKE_INTERMEDIATE (RFC 9370): safe while either holds.
+    /// X25519 in IKE_SA_INIT and ML-KEM-768 in IKE_INTERMEDIATE (RFC 9370). Secure as long as
+    /// either algorithm is unbroken.
     X25519MlKem768,
-    /// X25519 alone.
+    /// X25519 with no additional key exchange.
     X25519,
-    /// NIST P-256 alone.
+    /// NIST P-256 with no additional key exchange.
     P256,
-    /// NIST P-384 alone.
+    /// NIST P-384 with no additional key exchange.
     P384,
 }
 
 impl KeyExchangeChoice {
-    /// All of them, the preferred one first.
+    /// All key exchange choices, in order of preference.
     pub const PREFERENCE: [Self; 4] = [Self::X25519MlKem768, Self::X25519, Self::P256, Self::P384];
 
-    /// The method of transform type 4, whose KE payload is in IKE_SA_INIT.
+    /// Returns the key exchange method used in IKE_SA_INIT (transform type 4).
     pub fn method(self) -> KeyExchangeMethod {
         match self {
             Self::X25519MlKem768 | Self::X25519 => KeyExchangeMethod::CURVE25519,
@@ -32,7 +33,8 @@ impl KeyExchangeChoice {
         }
     }
 
-    /// The method of transform type 6, whose KE payload is in IKE_INTERMEDIATE.
+    /// Returns the additional key exchange method used in IKE_INTERMEDIATE (transform type 6), if
+    /// any.
     pub fn additional_method(self) -> Option<KeyExchangeMethod> {
         match self {
             Self::X25519MlKem768 => Some(KeyExchangeMethod::ML_KEM_768),
@@ -41,26 +43,26 @@ impl KeyExchangeChoice {
     }
 }
 
-/// What protects the IKE SA of a registration: AES-256-GCM, a pseudorandom function and a key exchange.
+/// The algorithms of a registration's IKE SA: AES-256-GCM, a PRF and a key exchange.
 ///
-/// Its text names all three, as in `AES256GCM-SHA384-X25519MLKEM768`.
+/// The string form lists all three, as in `AES256GCM-SHA384-X25519MLKEM768`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct IkeProposal {
-    /// Derives every key of the IKE SA.
+    /// The PRF that derives the IKE SA's keys.
     pub prf: Prf,
-    /// Agrees on the secret they come from.
+    /// The key exchange that establishes the shared secret.
     pub key_exchange: KeyExchangeChoice,
 }
 
 impl IkeProposal {
-    /// What both ends use when nothing else is said, the preferred one first.
+    /// The default proposals of both sides, in order of preference.
     pub const DEFAULT: [Self; 3] = [
         Self::with(KeyExchangeChoice::X25519MlKem768),
         Self::with(KeyExchangeChoice::X25519),
         Self::with(KeyExchangeChoice::P384),
     ];
 
-    /// This key exchange with the usual pseudorandom function, HMAC with SHA-384.
+    /// Creates a proposal with the given key exchange and the default PRF, HMAC-SHA-384.
     pub const fn with(key_exchange: KeyExchangeChoice) -> Self {
         Self {
             prf: Prf::HmacSha384,
@@ -68,7 +70,7 @@ impl IkeProposal {
         }
     }
 
-    /// Every one there is.
+    /// Returns all supported proposals.
     pub fn all() -> impl Iterator<Item = Self> {
         KeyExchangeChoice::PREFERENCE
             .into_iter()
@@ -96,7 +98,7 @@ impl fmt::Display for IkeProposal {
     }
 }
 
-/// A text that names no [`IkeProposal`].
+/// The error returned when a string is not a valid [`IkeProposal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a proposal is AES256GCM, then SHA256, SHA384 or SHA512, then X25519MLKEM768, X25519, ECP256 or ECP384, with '-' \

@@ -1,4 +1,4 @@
-//! Offers, choices and answers.
+//! Tests for IKE SA proposal negotiation.
 
 use super::*;
 

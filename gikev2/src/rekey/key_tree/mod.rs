@@ -1,12 +1,13 @@
-//! The key server's logical key hierarchy (RFC 9838 §3.2, Appendix A): a sparse tree of degree four.
+//! The key server's logical key hierarchy (LKH, RFC 9838 §3.2, Appendix A): a sparse tree of degree
+//! four.
 //!
-//! Leaves are keys of single members, inner nodes are keys shared by everybody below. The root is not stored: it is
-//! the Rekey SA's keying material itself. Inner nodes exist only above leaves in use, so a small group costs little
-//! and exclusion wraps keys only for subtrees with somebody in them.
+//! Each leaf is one member's key. Each inner node is a key shared by all members below it. The root
+//! is the Rekey SA's keying material and is not stored. Inner nodes exist only above occupied
+//! leaves, so small groups are cheap and exclusion wraps keys only for occupied subtrees.
 //!
-//! The tree never draws randomness on its own and never changes behind the owner's back: `plan_*` says which nodes
-//! to create and remove, and [`KeyTree::apply`] does it, so that a replicated state machine can agree on the plan
-//! first. Every replaced key gets a new Key ID; Key IDs are never reused.
+//! The caller supplies all randomness and makes changes in two steps. `plan_*` returns the nodes to
+//! create and remove, and [`KeyTree::apply`] applies the plan, so that a replicated state machine
+//! can commit it first. Every replaced key gets a new Key ID. Key IDs are never reused.
 
 mod position;
 
@@ -18,52 +19,52 @@ use crate::{Entropy, Secret};
 
 pub use position::{DEGREE, DEPTH, LEAVES, Position};
 
-/// Octets of every tree key: the key size of KW_5649_256.
+/// Length of a tree key in bytes, equal to the KW_5649_256 key size.
 pub const KEY_LENGTH: usize = 32;
 
-/// A node with its key, as exported and as planned.
+/// A key tree node, as used in exports and planned changes.
 pub struct TreeNode {
-    /// Where it is.
+    /// The node's position in the tree.
     pub position: Position,
     /// The key's identifier within the group; never zero.
     pub key_id: u32,
-    /// The key.
+    /// The node's key.
     pub key: Secret,
 }
 
-/// A change to the tree: remove first, then create.
+/// A planned change to the tree. Removals are applied before creations.
 pub struct TreeChange {
-    /// The next Key ID of the tree the change was planned for; [`KeyTree::apply`] checks it.
+    /// The tree's next Key ID at planning time. [`KeyTree::apply`] uses it to detect stale plans.
     pub planned_from: u32,
-    /// The next Key ID afterwards.
+    /// The tree's next Key ID after the change.
     pub next_key_id: u32,
-    /// Nodes that disappear.
+    /// The nodes to remove.
     pub removed: Vec<Position>,
-    /// Nodes that appear, or get a new key.
+    /// The nodes to create or rekey.
     pub created: Vec<TreeNode>,
 }
 
-/// What a member gets when it registers: a Key Path from the Rekey SA's key down to its own leaf.
+/// The Key Path sent to a registering member, from the Rekey SA's key down to the member's leaf.
 pub struct RegistrationKeys {
-    /// The Rekey SA's keying material under the member's level 1 key.
+    /// The Rekey SA's keying material, wrapped with the member's level 1 key.
     pub sa_key: WrappedKey,
-    /// The inner keys, each under the one below it.
+    /// The inner keys, each wrapped with the next key down the path.
     pub wrap_keys: Vec<WrappedKey>,
-    /// The member's own key, to be wrapped with GSK_w of its IKE SA.
+    /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,
-    /// See `leaf_key_id`.
+    /// The member's leaf key, to be wrapped with GSK_w of the member's IKE SA.
     pub leaf_key: Secret,
 }
 
-/// What an exclusion sends to those who stay.
+/// The wrapped keys sent to the remaining members after an exclusion.
 pub struct ExclusionKeys {
-    /// The new Rekey SA's keying material, once for each subtree below the root.
+    /// The new Rekey SA's keying material, wrapped once for each child of the root.
     pub sa_keys: Vec<WrappedKey>,
-    /// The replaced inner keys, once for each child.
+    /// The replaced inner keys, each wrapped once per child.
     pub wrap_keys: Vec<WrappedKey>,
 }
 
-/// Why the tree refused.
+/// An error from a key tree operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyTreeError {
     /// The leaf is outside the tree.
@@ -75,10 +76,10 @@ pub enum KeyTreeError {
     /// The leaf is not in use.
     #[error("leaf {0} is not in use")]
     LeafFree(u32),
-    /// The change was planned for another state of the tree.
+    /// The tree was modified after the change was planned.
     #[error("the change was planned for another state of the tree")]
     Stale,
-    /// Key IDs are used up; a new group epoch is needed.
+    /// The Key IDs are exhausted. A new group epoch is needed.
     #[error("key IDs are used up")]
     KeyIdsExhausted,
     /// Imported nodes do not form a tree.
@@ -95,7 +96,7 @@ impl From<WrapError> for KeyTreeError {
     }
 }
 
-/// The tree of one group.
+/// The LKH key tree of one group.
 pub struct KeyTree {
     nodes: BTreeMap<Position, TreeNode>,
     next_key_id: u32,
@@ -108,7 +109,7 @@ impl Default for KeyTree {
 }
 
 impl KeyTree {
-    /// A tree without members.
+    /// Creates an empty tree.
     pub fn new() -> Self {
         Self {
             nodes: BTreeMap::new(),
@@ -116,12 +117,12 @@ impl KeyTree {
         }
     }
 
-    /// A tree from exported nodes.
+    /// Rebuilds a tree from exported nodes.
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::Malformed`] when a position, Key ID or key size is impossible, a Key ID occurs twice, or a
-    /// node lacks its parent.
+    /// [`KeyTreeError::Malformed`] if a position, Key ID or key size is invalid, a Key ID is
+    /// duplicated, or a node has no parent.
     pub fn import(
         nodes: impl IntoIterator<Item = TreeNode>,
         next_key_id: u32,
@@ -153,24 +154,24 @@ impl KeyTree {
         }
     }
 
-    /// Every node, in order of position.
+    /// Returns the position, Key ID and key of every node, ordered by position.
     pub fn export(&self) -> impl Iterator<Item = (Position, u32, &Secret)> {
         self.nodes
             .iter()
             .map(|(position, node)| (*position, node.key_id, &node.key))
     }
 
-    /// The next Key ID.
+    /// Returns the next Key ID to be assigned.
     pub fn next_key_id(&self) -> u32 {
         self.next_key_id
     }
 
-    /// Whether a leaf is in use.
+    /// Returns whether `leaf` is occupied.
     pub fn contains(&self, leaf: u32) -> bool {
         self.nodes.contains_key(&Position::leaf(leaf))
     }
 
-    /// Leaves in use, in order.
+    /// Returns the occupied leaves in ascending order.
     pub fn leaves(&self) -> impl Iterator<Item = u32> {
         let first = Position::leaf(0);
         self.nodes
@@ -178,7 +179,7 @@ impl KeyTree {
             .map(|(position, _)| position.index)
     }
 
-    /// The lowest free leaf; `None` when the group is full.
+    /// Returns the lowest free leaf, or `None` if the tree is full.
     pub fn free_leaf(&self) -> Option<u32> {
         let mut free = 0;
         for used in self.leaves() {
@@ -190,11 +191,12 @@ impl KeyTree {
         (free < LEAVES).then_some(free)
     }
 
-    /// Plans a new member at `leaf`: its own key and whatever inner nodes are missing above it.
+    /// Plans adding a member at `leaf`, generating its leaf key and any missing ancestors.
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::NoSuchLeaf`], [`KeyTreeError::LeafInUse`], [`KeyTreeError::KeyIdsExhausted`].
+    /// [`KeyTreeError::NoSuchLeaf`], [`KeyTreeError::LeafInUse`],
+    /// [`KeyTreeError::KeyIdsExhausted`].
     pub fn plan_join(
         &self,
         leaf: u32,
@@ -212,8 +214,8 @@ impl KeyTree {
         self.plan(Vec::new(), missing, entropy)
     }
 
-    /// Plans the exclusion of members: their leaves go, every key they knew is replaced, and inner nodes nobody is
-    /// left under go as well.
+    /// Plans the exclusion of members. The plan removes their leaves and any inner nodes left
+    /// empty, and replaces every other key that they knew.
     ///
     /// # Errors
     ///
@@ -232,7 +234,7 @@ impl KeyTree {
             removed.insert(Position::leaf(leaf));
             touched.extend(Position::leaf(leaf).path().skip(1));
         }
-        // Ordered by level, so from the back children are settled before their parents.
+        // Positions sort by level, so iterating in reverse visits children before their parents.
         for &position in touched.iter().rev() {
             let occupied = position
                 .children()
@@ -272,11 +274,12 @@ impl KeyTree {
         })
     }
 
-    /// Carries out a plan.
+    /// Applies a planned change.
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::Stale`] when the plan was made for another state; the tree is unchanged.
+    /// [`KeyTreeError::Stale`] if the tree was modified after planning. The tree is then left
+    /// unchanged.
     pub fn apply(&mut self, change: &TreeChange) -> Result<(), KeyTreeError> {
         let removable = change
             .removed
@@ -297,11 +300,11 @@ impl KeyTree {
         Ok(())
     }
 
-    /// The Key Path of a member for its registration (RFC 9838 Appendix A.2).
+    /// Returns the Key Path for a member's registration (RFC 9838 Appendix A.2).
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::LeafFree`] when nobody has the leaf.
+    /// [`KeyTreeError::LeafFree`] if the leaf is unoccupied.
     pub fn registration_keys(
         &self,
         leaf: u32,
@@ -327,12 +330,13 @@ impl KeyTree {
         })
     }
 
-    /// The keys that let everybody but the excluded follow `change`, which was applied already, to a new Rekey SA
-    /// (RFC 9838 Appendix A.4). Nothing is wrapped with a key the excluded knew.
+    /// Returns the wrapped keys that move the remaining members to a new Rekey SA (RFC 9838
+    /// Appendix A.4). `change` must already be applied. No key known to an excluded member is used
+    /// for wrapping.
     ///
     /// # Errors
     ///
-    /// [`KeyTreeError::Malformed`] when `change` is not what was applied last.
+    /// [`KeyTreeError::Malformed`] if `change` is not the most recently applied change.
     pub fn exclusion_keys(
         &self,
         change: &TreeChange,
@@ -363,7 +367,7 @@ impl KeyTree {
     }
 }
 
-/// `key` under the key of `under`.
+/// Wraps `key` with the key of `node`.
 fn wrapped(key_id: u32, key: &Secret, under: &TreeNode) -> Result<WrappedKey, KeyTreeError> {
     Ok(WrappedKey {
         key_id,

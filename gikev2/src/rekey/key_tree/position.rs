@@ -1,25 +1,26 @@
-//! Places in the key tree: which node is above which.
+//! Node positions in the key tree and their parent-child relationships.
 
-/// Children of a node.
+/// Maximum number of children per node.
 pub const DEGREE: u32 = 4;
 
-/// Levels below the root; leaves are at this level.
+/// Number of levels below the root, which is also the level of the leaves.
 pub const DEPTH: u8 = 7;
 
-/// Leaves of a full tree: the most members a group with a key tree can have.
+/// Number of leaves in a full tree, and so the maximum size of a group that uses LKH.
 pub const LEAVES: u32 = DEGREE.pow(DEPTH as u32);
 
-/// Where a node is. Level 1 is just below the root; a node of index *i* has the children 4*i* to 4*i* + 3.
+/// The position of a node in the key tree. Level 1 is directly below the root. The children of
+/// node *i* have indexes 4*i* to 4*i* + 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// 1 to [`DEPTH`].
+    /// The node's level, from 1 to [`DEPTH`].
     pub level: u8,
-    /// From zero, within the level.
+    /// The node's zero-based index within its level.
     pub index: u32,
 }
 
 impl Position {
-    /// The position of a leaf.
+    /// Returns the position of leaf number `leaf`.
     pub fn leaf(leaf: u32) -> Self {
         Self {
             level: DEPTH,
@@ -42,7 +43,7 @@ impl Position {
         })
     }
 
-    /// From the node itself to level 1.
+    /// Returns this position followed by its ancestors, up to level 1.
     pub(super) fn path(self) -> impl Iterator<Item = Self> {
         std::iter::successors(Some(self), |position| position.parent())
     }

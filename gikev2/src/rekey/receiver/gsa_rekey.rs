@@ -1,5 +1,5 @@
-//! A GSA_REKEY message at a member (RFC 9838 §2.4.1): authenticate, then read, then change state, in that order and all at
-//! once or not at all.
+//! GSA_REKEY processing on a member (RFC 9838 §2.4.1). A message is authenticated, then parsed,
+//! then applied atomically.
 
 use std::time::{Duration, Instant};
 
@@ -14,41 +14,43 @@ use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notif
 
 use super::Receiver;
 
-/// How much longer a rekey may take than a key server repeats it: its way, and what clocks differ by.
+/// Allowance for network delay and clock skew, added to the key server's retransmission period to
+/// get a rekey's maximum age.
 const ON_THE_WAY: Duration = Duration::from_secs(10);
 
-/// What a datagram was.
+/// The result of processing a GSA_REKEY datagram.
 #[derive(Debug)]
 pub enum Received {
-    /// A new, authentic message: apply it.
+    /// A new, authentic rekey that the caller should apply.
     Accepted(Box<Accepted>),
-    /// An exact copy of the last authentic message of its Rekey SA: nothing changes.
+    /// A retransmission of the Rekey SA's last authentic message. No state changes.
     Duplicate {
-        /// The acknowledgement to send once more, to the address the copy came from. Without non-ESP marker. A message that
-        /// was refused is never acknowledged.
+        /// The acknowledgement to resend to the datagram's source, without the non-ESP marker.
+        /// Rejected messages are never acknowledged.
         acknowledgement: Option<Vec<u8>>,
     },
     /// A fragment of a message that is not complete yet.
     Incomplete,
 }
 
-/// An authentic GSA_REKEY message, completely validated, keys unwrapped.
+/// An authenticated and validated GSA_REKEY message with its keys unwrapped.
 pub struct Accepted {
-    /// The Rekey SA it came over.
+    /// The SPI of the Rekey SA that carried the message.
     pub spi: RekeySpi,
-    /// Its Message ID.
+    /// The rekey's Message ID.
     pub message_id: u32,
-    /// New policy; `None` in a message that only deletes.
+    /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<GroupSecurityAssociation>,
     /// Keying material of each new data SA.
     pub data: Vec<(Spi, Secret)>,
     /// The new Rekey SA, already installed in the [`Receiver`].
     pub new_rekey: Option<RekeySpi>,
-    /// What to delete.
+    /// The SAs to delete.
     pub deletes: Deletes,
-    /// Notifications.
+    /// The message's Notify payloads.
     pub notifies: Vec<Notify>,
-    /// The acknowledgement to send to the address the message came from, once it is applied. Without non-ESP marker.
+    /// The acknowledgement to send to the message's source after applying the rekey, without the
+    /// non-ESP marker.
     pub acknowledgement: Option<Vec<u8>>,
 }
 
@@ -66,21 +68,22 @@ impl std::fmt::Debug for Accepted {
 }
 
 impl Receiver {
-    /// Takes in an IKE message (without non-ESP marker) with exchange type GSA_REKEY, however old it is.
+    /// Processes a GSA_REKEY message (without the non-ESP marker), skipping the age check.
     ///
     /// # Errors
     ///
-    /// As [`Self::handle_at`].
+    /// See [`Self::handle_at`].
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> Result<Received, RekeyError> {
         self.handle_at(now, None, message)
     }
 
-    /// Takes in an IKE message (without non-ESP marker) with exchange type GSA_REKEY, when it is `pseudotime_ms` as far as
-    /// the member knows.
+    /// Processes a GSA_REKEY message (without the non-ESP marker). Its age is checked against
+    /// `pseudotime_ms`, the member's pseudotime estimate.
     ///
     /// # Errors
     ///
-    /// [`RekeyError`] says why the message was not accepted. Unless the variant says otherwise nothing has changed.
+    /// [`RekeyError`] if the message is rejected. No state changes unless the variant documents
+    /// otherwise.
     pub fn handle_at(
         &mut self,
         now: Instant,
@@ -116,7 +119,7 @@ impl Receiver {
         }
     }
 
-    /// Reads an authentic message, and only when all of it is acceptable changes anything.
+    /// Parses an authenticated rekey and applies it only if all of it is valid.
     fn apply(
         &mut self,
         now: Instant,
@@ -139,8 +142,8 @@ impl Receiver {
         if let (Some(gsa), Some(ours_ms)) = (&content.gsa, pseudotime_ms)
             && let Err(error) = check_age(gsa, ours_ms)
         {
-            // Our own time may be wrong, and is about to be set right: then a copy of the message is good. Who held it back
-            // only gets copies refused.
+            // The local pseudotime may be wrong and about to be corrected, so let a retransmission
+            // be evaluated again. If an attacker delayed the rekey, its copies are still rejected.
             if let Some(sa) = self.sas.get_mut(index) {
                 sa.take_back(message_id);
             }
@@ -150,7 +153,8 @@ impl Receiver {
             return Err(error);
         }
 
-        // Nothing can fail from here on. Rekey SAs change their places below.
+        // Nothing below can fail. Use `index` now, because installing a new Rekey SA may invalidate
+        // it.
         if let Some(sa) = self.sas.get_mut(index) {
             sa.acknowledge_last(now);
         }
@@ -167,7 +171,8 @@ impl Receiver {
         if let Some(new) = content.new_rekey_sa {
             self.install(now, new);
         }
-        // Every policy repeats what is announced; one without it takes it back.
+        // Every policy repeats the announced next AUTH_KEY, so a policy without one withdraws the
+        // announcement.
         if content.gsa.is_some() {
             for sa in &mut self.sas {
                 sa.next_auth_key.clone_from(&content.next_auth_key);
@@ -187,7 +192,7 @@ impl Receiver {
         })))
     }
 
-    /// Every Rekey SA is signed by this key from now on.
+    /// Sets the signature verification key of all Rekey SAs.
     fn sign_by(&mut self, auth_key: &PublicKey) {
         for sa in &mut self.sas {
             sa.auth_key = auth_key.clone();
@@ -200,7 +205,8 @@ impl Receiver {
     }
 }
 
-/// Whether a key server may still have sent a message with this content when the pseudotime is `ours_ms`.
+/// Rejects a rekey that is too old for the key server to still be retransmitting it at pseudotime
+/// `local_ms`.
 fn check_age(gsa: &GroupSecurityAssociation, ours_ms: u64) -> Result<(), RekeyError> {
     let Some(group_wide) = &gsa.group_wide else {
         return Ok(());

@@ -1,11 +1,11 @@
-//! Reading the attributes of policies and key bags: each type in its registered form, single-valued ones
-//! at most once (RFC 9838 §4.4.2.2, §4.4.3.1, §4.5).
+//! Attribute parsing for policies and key bags. Enforces each type's TV or TLV form and rejects
+//! duplicates of single-valued attributes (RFC 9838 §4.4.2.2, §4.4.3.1, §4.5).
 
 use crate::wire::attribute::{Attribute, SHORT_FORM};
 use crate::wire::error::{Field, ParseError};
 use crate::wire::reader::Reader;
 
-/// An attribute as read, without copying its value.
+/// A parsed attribute that borrows its value.
 pub(crate) struct RawAttribute<'a> {
     pub(crate) attribute_type: u16,
     offset: usize,
@@ -18,12 +18,12 @@ enum Value<'a> {
 }
 
 impl<'a> RawAttribute<'a> {
-    /// The attribute under its registered name, for errors.
+    /// Returns a `Field` with this attribute's offset and the given name, for error reporting.
     pub(crate) fn field(&self, name: &'static str) -> Field {
         Field::at(name, self.offset)
     }
 
-    /// The value of a short attribute.
+    /// Returns the value of a short (TV) attribute.
     pub(crate) fn short(&self, field: &'static str) -> Result<u16, ParseError> {
         match &self.value {
             Value::Short(value) => Ok(*value),
@@ -31,7 +31,7 @@ impl<'a> RawAttribute<'a> {
         }
     }
 
-    /// The value of a long attribute.
+    /// Returns a reader over the value of a long (TLV) attribute.
     pub(crate) fn long(&self, field: &'static str) -> Result<Reader<'a>, ParseError> {
         match &self.value {
             Value::Short(_) => Err(self.wrong_form(field, "in the long form")),
@@ -39,7 +39,7 @@ impl<'a> RawAttribute<'a> {
         }
     }
 
-    /// The value of a long attribute of exactly `N` octets.
+    /// Returns the value of a long (TLV) attribute, which must be exactly `N` bytes.
     pub(crate) fn long_array<const N: usize>(
         &self,
         field: &'static str,
@@ -50,7 +50,7 @@ impl<'a> RawAttribute<'a> {
         Ok(octets)
     }
 
-    /// Stores the value of a short attribute that may appear once.
+    /// Stores a short (TV) value in `slot`, rejecting duplicates.
     pub(crate) fn store_short(
         &self,
         slot: &mut Option<u16>,
@@ -59,7 +59,7 @@ impl<'a> RawAttribute<'a> {
         self.field(field).set_once(slot, self.short(field)?)
     }
 
-    /// Stores the value of a long attribute of exactly four octets that may appear once.
+    /// Stores a 4-byte TLV value in `slot`, rejecting duplicates.
     pub(crate) fn store_u32(
         &self,
         slot: &mut Option<u32>,
@@ -69,7 +69,7 @@ impl<'a> RawAttribute<'a> {
         self.field(field).set_once(slot, value)
     }
 
-    /// Stores the value of a long attribute of exactly eight octets that may appear once.
+    /// Stores an 8-byte TLV value in `slot`, rejecting duplicates.
     pub(crate) fn store_u64(
         &self,
         slot: &mut Option<u64>,
@@ -79,7 +79,7 @@ impl<'a> RawAttribute<'a> {
         self.field(field).set_once(slot, value)
     }
 
-    /// A copy that owns its value.
+    /// Returns an owned copy of the attribute.
     pub(crate) fn to_attribute(&self) -> Attribute {
         match &self.value {
             Value::Short(value) => Attribute::Short {
@@ -98,7 +98,7 @@ impl<'a> RawAttribute<'a> {
     }
 }
 
-/// Walks the attributes that fill the rest of a structure.
+/// A reader for the attributes at the end of a policy or key bag.
 pub(crate) struct AttributeReader<'r, 'a> {
     reader: &'r mut Reader<'a>,
     count: usize,
@@ -106,7 +106,7 @@ pub(crate) struct AttributeReader<'r, 'a> {
 }
 
 impl<'r, 'a> AttributeReader<'r, 'a> {
-    /// Walks at most `limit` attributes.
+    /// Creates a reader that accepts at most `limit` attributes.
     pub(crate) fn new(reader: &'r mut Reader<'a>, limit: usize) -> Self {
         Self {
             reader,
@@ -115,7 +115,7 @@ impl<'r, 'a> AttributeReader<'r, 'a> {
         }
     }
 
-    /// The next attribute, or `None` at the end of the structure.
+    /// Returns the next attribute, or `None` at the end of the structure.
     pub(crate) fn next(&mut self) -> Result<Option<RawAttribute<'a>>, ParseError> {
         if self.reader.is_empty() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! The policy of a Data-Security SA (RFC 9838 §4.4.2), with our private attributes.
+//! Data-Security SA policy (RFC 9838 §4.4.2), including the getvpn private attributes.
 
 use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
@@ -13,19 +13,19 @@ use crate::wire::writer::Writer;
 use super::attributes::AttributeReader;
 use super::{MOST_ATTRIBUTES, transform_of};
 
-/// How ESP packets of an SA travel (private attribute ENCAPSULATION).
+/// The encapsulation of an SA's ESP packets (private attribute ENCAPSULATION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Encapsulation {
-    /// IP protocol 50.
+    /// Native ESP (IP protocol 50).
     Raw,
-    /// In UDP, destination port 4500 (RFC 3948).
+    /// ESP in UDP, with destination port 4500 (RFC 3948).
     Udp,
 }
 
 /// The policy of one Data-Security SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataSaPolicy {
-    /// ESP; AH is read but not used.
+    /// The security protocol. AH is parsed, but only ESP is supported.
     pub protocol: ProtocolId,
     /// SPI, chosen by the key server.
     pub spi: Spi,
@@ -33,29 +33,32 @@ pub struct DataSaPolicy {
     pub source: TrafficSelector,
     /// Destination of the packets to protect.
     pub destination: TrafficSelector,
-    /// ENCR and SN (RFC 9838 §4.4.2.1).
+    /// The encryption (ENCR) and sequence number (SN) transforms (RFC 9838 §4.4.2.1).
     pub transforms: Vec<Transform>,
-    /// GSA_KEY_LIFETIME: seconds of validity from receipt.
+    /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
     pub lifetime_seconds: Option<u32>,
     /// GSA_NEXT_SPI: SPIs reserved for the SA's successors.
     pub next_spis: Vec<Spi>,
-    /// Ours, ACTIVATION_DELAY_MS: milliseconds from receipt until senders use this SA; overrides GWP_ATD.
+    /// Private attribute ACTIVATION_DELAY_MS: milliseconds from receipt until senders use this SA.
+    /// Overrides GWP_ATD.
     pub activation_delay_ms: Option<u32>,
-    /// Ours, ASSOCIATION: number of the security association this key belongs to.
+    /// Private attribute ASSOCIATION: the number of the security association that this key belongs
+    /// to.
     pub association: Option<u16>,
-    /// Ours, PSEUDOTIME_WINDOW_MS: present and not zero means that every ESP packet of the SA carries an IP-D3P
-    /// header and must lie within this window.
+    /// Private attribute PSEUDOTIME_WINDOW_MS. If non-zero, every ESP packet carries an IP-D3P
+    /// header whose timestamp must be within this window.
     pub pseudotime_window_ms: Option<u32>,
-    /// Ours, ENCAPSULATION.
+    /// Private attribute ENCAPSULATION: native ESP or ESP in UDP.
     pub encapsulation: Option<Encapsulation>,
-    /// Ours, LIFETIME_KILOBYTES: traffic after which the key must be replaced.
+    /// Private attribute LIFETIME_KILOBYTES: the traffic volume after which the key must be
+    /// replaced.
     pub lifetime_kilobytes: Option<u64>,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
 impl DataSaPolicy {
-    /// An ESP policy without attributes.
+    /// Creates an ESP policy with no attributes.
     pub fn esp(
         spi: Spi,
         source: TrafficSelector,
@@ -79,7 +82,7 @@ impl DataSaPolicy {
         }
     }
 
-    /// The transform of a type.
+    /// Returns the transform of the given type, if any.
     pub fn transform(&self, transform_type: TransformType) -> Option<&Transform> {
         transform_of(&self.transforms, transform_type)
     }

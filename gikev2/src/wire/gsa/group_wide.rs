@@ -1,4 +1,4 @@
-//! The group-wide policy (RFC 9838 §4.4.3), with our private attributes.
+//! Group-wide policy (RFC 9838 §4.4.3), including the getvpn private attributes.
 
 use crate::wire::access_list::AccessList;
 use crate::wire::attribute::Attribute;
@@ -11,38 +11,42 @@ use crate::wire::writer::Writer;
 use super::MOST_ATTRIBUTES;
 use super::attributes::AttributeReader;
 
-/// Which way group traffic may flow at members (private attribute DIRECTION).
+/// The directions in which members apply the group's SAs (private attribute DIRECTION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// Members encrypt and decrypt.
     Both,
-    /// Members only decrypt: used while a group is being introduced.
+    /// Members only decrypt. Used while a group is being rolled out.
     ReceiveOnly,
 }
 
-/// What belongs to the group and not to one SA.
+/// Policy that applies to the whole group rather than to one SA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupWidePolicy {
     /// GWP_ATD: seconds from receipt until senders use new SAs.
     pub activation_delay_seconds: Option<u16>,
-    /// GWP_DTD: seconds from receipt until deleted SAs are gone.
+    /// GWP_DTD: seconds from receipt until deleted SAs are removed.
     pub deactivation_delay_seconds: Option<u16>,
-    /// GWP_SENDER_ID_BITS: most significant bits of the IV that hold the Sender-ID.
+    /// GWP_SENDER_ID_BITS: the number of high-order IV bits that hold the Sender-ID.
     pub sender_id_bits: Option<u16>,
-    /// Ours, PSEUDOTIME: the group's pseudotime in milliseconds when the message was built.
+    /// Private attribute PSEUDOTIME: the group's pseudotime in milliseconds when the message was
+    /// built.
     pub pseudotime_ms: Option<u64>,
-    /// Ours, ACCESS_LIST: the complete ordered list of what to encrypt.
+    /// Private attribute ACCESS_LIST: the complete ordered list of rules that select traffic to
+    /// encrypt.
     pub access_list: Option<AccessList>,
-    /// Ours, DIRECTION.
+    /// Private attribute DIRECTION: whether members also encrypt or only decrypt.
     pub direction: Option<Direction>,
-    /// Ours, POLICY_REVISION: grows with every change of the group's policy.
+    /// Private attribute POLICY_REVISION: a counter that increases with every change to the group's
+    /// policy.
     pub policy_revision: Option<u64>,
-    /// Ours, NEXT_AUTH_KEY: DER SubjectPublicKeyInfo of the key that is going to sign rekeys. Signatures of it are good
-    /// from now on, those of the present key go on being good.
+    /// Private attribute NEXT_AUTH_KEY: the next rekey signing key, as a DER SubjectPublicKeyInfo.
+    /// Once it is announced, members accept signatures from both this key and the current key.
     pub next_auth_key: Option<Vec<u8>>,
-    /// Ours, REKEY_SPAN: seconds from the making of a rekey to the last time that a key server may send it.
+    /// Private attribute REKEY_SPAN: seconds from the creation of a rekey until its last possible
+    /// retransmission.
     pub rekey_span_seconds: Option<u16>,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 

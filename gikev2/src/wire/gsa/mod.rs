@@ -1,4 +1,5 @@
-//! Group Security Association payload (RFC 9838 §4.4): the policies of the group's SAs and of the group.
+//! Group Security Association payload (RFC 9838 §4.4), which carries the SA policies and the
+//! group-wide policy.
 
 pub(crate) mod attributes;
 pub mod data;
@@ -17,9 +18,9 @@ pub use data::{DataSaPolicy, Encapsulation};
 pub use group_wide::{Direction, GroupWidePolicy};
 pub use rekey::RekeySaPolicy;
 
-/// Most SA policies accepted in one payload.
+/// Maximum number of SA policies in a GSA payload.
 pub const MOST_POLICIES: usize = 512;
-/// Most attributes accepted in one policy.
+/// Maximum number of attributes in a policy.
 pub(crate) const MOST_ATTRIBUTES: usize = 64;
 
 /// The GSA payload.
@@ -27,7 +28,7 @@ pub(crate) const MOST_ATTRIBUTES: usize = 64;
 pub struct GroupSecurityAssociation {
     /// Policies of the group's SAs: at most one Rekey SA, any number of data SAs.
     pub policies: Vec<SaPolicy>,
-    /// What belongs to the group and not to one SA.
+    /// The group-wide (GW) policy.
     pub group_wide: Option<GroupWidePolicy>,
 }
 
@@ -41,7 +42,7 @@ pub enum SaPolicy {
 }
 
 impl SaPolicy {
-    /// The transforms.
+    /// Returns the SA's transforms.
     pub fn transforms(&self) -> &[Transform] {
         match self {
             Self::Rekey(policy) => &policy.transforms,
@@ -50,7 +51,7 @@ impl SaPolicy {
     }
 }
 
-/// The first transform of a type.
+/// Returns the first transform of the given type.
 pub(crate) fn transform_of(
     transforms: &[Transform],
     transform_type: TransformType,
@@ -61,7 +62,7 @@ pub(crate) fn transform_of(
 }
 
 impl GroupSecurityAssociation {
-    /// The Rekey SA's policy.
+    /// Returns the Rekey SA's policy, if any.
     pub fn rekey(&self) -> Option<&RekeySaPolicy> {
         self.policies.iter().find_map(|policy| match policy {
             SaPolicy::Rekey(policy) => Some(policy),
@@ -69,7 +70,7 @@ impl GroupSecurityAssociation {
         })
     }
 
-    /// The data SAs' policies.
+    /// Returns the policies of the data SAs.
     pub fn data(&self) -> impl Iterator<Item = &DataSaPolicy> {
         self.policies.iter().filter_map(|policy| match policy {
             SaPolicy::Rekey(_) => None,
@@ -77,7 +78,7 @@ impl GroupSecurityAssociation {
         })
     }
 
-    /// What a peer may see that did not send our Vendor ID: the same without any private attribute.
+    /// Removes all private-use attributes, for a peer that did not send the getvpn Vendor ID.
     #[must_use]
     pub fn without_private_attributes(mut self) -> Self {
         for policy in &mut self.policies {
@@ -105,7 +106,8 @@ impl GroupSecurityAssociation {
         self
     }
 
-    /// Reads the content of the payload: structure only; whoever uses it checks the rules.
+    /// Parses the payload body. Only the structure is checked, so the caller must validate the
+    /// policy.
     pub(crate) fn parse(reader: &mut Reader<'_>, private: PrivateUse) -> Result<Self, ParseError> {
         let mut gsa = Self::default();
         while !reader.is_empty() {
@@ -137,7 +139,7 @@ impl GroupSecurityAssociation {
         Ok(gsa)
     }
 
-    /// Writes the content of the payload: SA policies, then the group-wide policy.
+    /// Encodes the payload body: the SA policies, then the group-wide policy.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         for policy in &self.policies {
             match policy {
@@ -162,8 +164,8 @@ fn strip(attributes: &mut Vec<Attribute>) {
     attributes.retain(|attribute| attribute.attribute_type() < FIRST_PRIVATE_ATTRIBUTE);
 }
 
-/// Checks that the SPI Size is the one of the protocol (RFC 9838 §4.4.2): the field is under the
-/// sender's control, the size is not.
+/// Checks that the sender-controlled SPI Size field equals the protocol's fixed SPI size
+/// (RFC 9838 §4.4.2).
 pub(crate) fn check_spi_size(
     protocol: ProtocolId,
     spi_size: u8,

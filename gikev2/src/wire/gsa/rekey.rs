@@ -15,26 +15,27 @@ use super::{MOST_ATTRIBUTES, transform_of};
 /// The policy of the Rekey SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RekeySaPolicy {
-    /// SPI, as the headers of its GSA_REKEY messages carry it.
+    /// The SPI used in the headers of this SA's GSA_REKEY messages.
     pub spi: RekeySpi,
-    /// Who sends: should be one address, UDP and one port.
+    /// The source of rekey messages, which should be a single address and UDP port.
     pub source: TrafficSelector,
-    /// Where the messages go: one address, UDP and one port.
+    /// The destination of rekey messages: a single address and UDP port.
     pub destination: TrafficSelector,
-    /// ENCR, KWA, at registration GCAUTH, and INTEG without AEAD (RFC 9838 §4.4.2.1).
+    /// The ENCR and KWA transforms, plus GCAUTH in a registration and INTEG for non-AEAD ciphers
+    /// (RFC 9838 §4.4.2.1).
     pub transforms: Vec<Transform>,
-    /// GSA_KEY_LIFETIME: seconds of validity from receipt.
+    /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
     pub lifetime_seconds: Option<u32>,
-    /// GSA_INITIAL_MESSAGE_ID: the first Message ID to accept; absent means 0.
+    /// GSA_INITIAL_MESSAGE_ID: the first Message ID to accept. Defaults to 0.
     pub initial_message_id: Option<u32>,
     /// GSA_NEXT_SPI: SPIs reserved for the SA's successors.
     pub next_spis: Vec<RekeySpi>,
-    /// Attributes we do not know; ignored.
+    /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
 impl RekeySaPolicy {
-    /// The transform of a type.
+    /// Returns the transform of the given type, if any.
     pub fn transform(&self, transform_type: TransformType) -> Option<&Transform> {
         transform_of(&self.transforms, transform_type)
     }

@@ -1,4 +1,4 @@
-//! What a key server lets in, and how those come through whom it turned away.
+//! Tests of the key server's admission limits, and of how rejected members eventually register.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use crate::support::{
     server_config,
 };
 
-/// Lets somebody begin a registration at `source` and never finish it.
+/// Creates a half-open IKE SA from 203.0.113.`source` and never completes it.
 fn occupy(pair: &mut Pair, source: u8) {
     begin(pair, SocketAddr::from(([203, 0, 113, source], 848)));
 }
 
-/// As [`occupy`]: with a cookie, if one is demanded.
+/// Runs only IKE_SA_INIT from `source`, retrying with a cookie if the key server requires one.
 fn begin(pair: &mut Pair, source: SocketAddr) {
     let mut entropy = SeededEntropy::new(100);
     let (address, server, now) = (member_address(), server_address(), pair.now);
     let mut other = Initiator::new(member_config(), address, server, now, &mut entropy);
     while let Some(sent) = other.poll_transmit() {
         if sent.payload[8..16] != [0; 8] {
-            return; // It has the key server's SPI, so it was let in.
+            return; // A non-zero responder SPI means that the key server accepted IKE_SA_INIT.
         }
         pair.inject_to_server(source, &sent.payload);
         while let Some(answer) = pair.server.poll_transmit() {
@@ -36,13 +36,13 @@ fn begin(pair: &mut Pair, source: SocketAddr) {
     }
 }
 
-/// Refusals with this reason.
+/// Counts the key server's rejections with `reason`.
 fn refused(pair: &Pair, reason: &RejectReason) -> usize {
     let rejections = pair.rejections();
     rejections.iter().filter(|it| **it == reason).count()
 }
 
-/// IKE_SA_INIT requests of the member, and answers to it.
+/// Counts the member's IKE_SA_INIT requests and the responses to them.
 fn openings(pair: &Pair) -> (usize, usize) {
     let count = |to_server| {
         let wire = pair.wire.iter();
@@ -103,7 +103,7 @@ fn no_source_keeps_more_than_half_of_the_registrations_from_others() {
     assert_eq!(pair.server.ike_sa_counts(), (4, 4));
     assert_eq!(refused(&pair, &RejectReason::RegistrationLimit), 2);
     pair.registered();
-    // Two more take its places, and then nobody is pushed out.
+    // Two more sources get slots that the busy source held. After that, no further SA is evicted.
     for source in 2..=4 {
         occupy(&mut pair, source);
     }
@@ -158,7 +158,7 @@ fn a_crowd_behind_one_address_does_not_push_out_who_goes_on() {
     pair.collect();
     assert_eq!(refused(&pair, &RejectReason::HalfOpenLimit), 2);
     pair.registered();
-    // Who does not go on makes way after a while.
+    // A stalled handshake can be evicted after the grace period.
     pair.run_for(Duration::from_secs(2));
     for port in 4..=5 {
         begin(&mut pair, neighbour(port));
@@ -219,7 +219,7 @@ fn a_member_that_begins_anew_again_and_again_keeps_its_last_ike_sas_only() {
         pair.registered();
         assert_eq!(pair.server.ike_sa_counts(), (2, 0));
     }
-    // It is the last one that goes on.
+    // The newest IKE SA must still be usable.
     let parameters = registration_parameters();
     assert!(
         pair.member
@@ -250,7 +250,7 @@ fn a_weaker_proposal_that_somebody_on_the_path_chose_does_not_pass() {
     let weak = IkeProposal::with(KeyExchangeChoice::X25519);
     let mut pair = Pair::new(member_config(), server_config());
     pair.collect();
-    // The member's request with all but the plain key exchange taken out: both ends could live with it.
+    // Strip the request down to the non-hybrid X25519 proposal, which both peers support.
     let request = pair.wire[0].payload.clone();
     let message = Message::parse(&request).expect("a message");
     let mut payloads = message.clear.clone();
@@ -307,17 +307,18 @@ fn what_groups_say_holds_from_the_next_registration_on() {
     assert_eq!(next.proposal.to_string(), "AES256GCM-SHA384-ECP384");
 }
 
-/// The proof of who it is that a member sends (GSA_AUTH). The link loses it.
+/// Returns the member's GSA_AUTH request and makes the link drop it.
 fn lost_proof(pair: &mut Pair) -> Vec<u8> {
     for _ in 0..200 {
         pair.run_for(Duration::from_millis(1));
         for sighting in &pair.wire {
-            // Behind a NAT there is a marker before the message.
+            // Behind a NAT, the message starts with the non-ESP marker.
             let sent: &[u8] = &sighting.payload;
             let message = sent.strip_prefix(&[0_u8; 4]).unwrap_or(sent);
             match (sighting.to_server, message[18]) {
                 (true, 39) => return message.to_vec(),
-                // The last answer before the proof.
+                // Start dropping after the IKE_INTERMEDIATE response, which is the last message
+                // before GSA_AUTH.
                 (false, 43) => pair.link.loss_percent = 100,
                 _ => {}
             }

@@ -1,4 +1,5 @@
-//! Excluding members with the key tree (RFC 9838 §3.2): who can follow, who cannot, and what it costs.
+//! Tests of member eviction with the LKH key tree (RFC 9838 §3.2): which members can unwrap the new
+//! keys, and how many wrapped keys are sent.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ use crate::support::group::{
 };
 use crate::support::{Decision, Pair, member_config, server_config};
 
-/// Registers a new member at `leaf` over a whole IKE SA.
+/// Adds a member at `leaf` and runs a full registration for it.
 fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receiver) {
     let mut entropy = SeededEntropy::new(u64::from(leaf) + 1000);
     let change = tree.plan_join(leaf, &mut entropy).expect("a free leaf");
@@ -65,7 +66,8 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     (pair.now, receiver)
 }
 
-/// Message 1 of an eviction: a new Rekey SA for those who stay, over the old one.
+/// Builds the first eviction message, which uses the old Rekey SA to send a new Rekey SA to the
+/// remaining members.
 fn eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(
@@ -99,7 +101,7 @@ fn eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
 fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
     let signer = ed25519_private_key();
     let mut tree = KeyTree::new();
-    // Neighbours of the evicted, members of other subtrees near and far.
+    // Include siblings of an evicted member, and members of both nearby and distant subtrees.
     let leaves = [0, 1, 2, 4, 17, 300, 16_383];
     let mut members: BTreeMap<u32, (Instant, Receiver)> = leaves
         .into_iter()
@@ -118,7 +120,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
         &signer,
     );
 
-    // Message 2, over the new Rekey SA: new TEKs, everything old deleted.
+    // The second message uses the new Rekey SA. It delivers new TEKs and deletes all old data SAs.
     let spi = Spi(0xc0ff_ee07);
     let gsa = new_data_sa(spi);
     let key = Secret::random(36, &mut entropy);
@@ -142,9 +144,11 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
                 receiver.handle(*now, &first[0]).err(),
                 Some(RekeyError::Excluded(SECOND_REKEY_SPI))
             );
-            // What the group protects is not to leave unencrypted until the member is back.
+            // The group's traffic must not be sent unencrypted until the member has registered
+            // again.
             assert!(receiver.take_refused_policy().is_some());
-            // The key server must not take it for one that can follow.
+            // The evicted member must not acknowledge, or the key server would assume that it has
+            // the new keys.
             assert!(matches!(
                 receiver.handle(*now + Duration::from_secs(1), &first[0]),
                 Ok(Received::Duplicate {
@@ -172,7 +176,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
     }
 }
 
-/// Everything an excluded member ever knew, used on everything that is sent afterwards.
+/// Tries every key that an evicted member held against every wrapped key in the eviction message.
 #[test]
 fn no_old_key_of_the_evicted_unwraps_anything() {
     let mut entropy = SeededEntropy::new(8);
@@ -220,7 +224,8 @@ fn an_eviction_from_a_full_neighbourhood_costs_four_keys_a_level() {
     let keys = tree
         .exclusion_keys(&change, &Secret::random(68, &mut entropy))
         .expect("keys");
-    // Three siblings at the leaves, four at the two full levels above, one each where the tree is a chain.
+    // Expect 3 keys for the sibling leaves, 4 for each of the two full levels above, and 1 for each
+    // level with a single child.
     assert_eq!(keys.wrap_keys.len(), 3 + 4 + 4 + 3);
     assert_eq!(keys.sa_keys.len(), 1);
 }
@@ -328,7 +333,7 @@ fn an_exported_tree_is_the_same_tree_and_broken_exports_are_refused() {
     );
 }
 
-/// A member of the tree alone, without the protocol around it.
+/// A member's key tree state, without the rest of the protocol.
 struct Leaf {
     path: WorkingKeyPath,
     default: Secret,
@@ -361,7 +366,8 @@ impl Leaf {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Any sequence of joins and evictions: at every step exactly those inside can follow.
+    /// After each eviction in a random sequence of joins and evictions, exactly the remaining
+    /// members can unwrap the new key.
     #[test]
     fn exactly_the_remaining_members_follow(seed in any::<u64>(), steps in prop::collection::vec((any::<bool>(), 0u32..80), 1..40)) {
         let mut entropy = SeededEntropy::new(seed);

@@ -1,4 +1,4 @@
-//! Anything at all as input: no panic, and no state past the caps.
+//! Tests that arbitrary input causes no panic and never grows state beyond the limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use test_support::SeededEntropy;
 use crate::support::group::{WHOLE, ed25519_private_key, member, worked_example};
 use crate::support::{Pair, member_address, member_config, server_config};
 
-/// One change to a datagram.
+/// A single modification of a datagram.
 #[derive(Debug, Clone)]
 enum Mutation {
     Flip(usize, u8),
@@ -23,7 +23,7 @@ enum Mutation {
     Cut(usize),
     Insert(usize, Vec<u8>),
     Repeat(usize, usize),
-    /// Makes the header's Length fit again.
+    /// Sets the header's Length field to the datagram's length.
     FixLength,
 }
 
@@ -90,7 +90,7 @@ proptest! {
         pair.registered();
     }
 
-    /// A header that looks right, with any payload chain behind it.
+    /// Sends a plausible header followed by an arbitrary payload chain.
     #[test]
     fn arbitrary_payload_chains_are_survived(
         exchange in prop::sample::select(vec![34u8, 35, 36, 37, 39, 40, 41, 42, 43, 44, 240]),
@@ -114,7 +114,7 @@ proptest! {
         pair.registered();
     }
 
-    /// Mutated copies of genuine traffic, thrown in while the genuine exchange runs, do not disturb it.
+    /// Injects mutated copies of genuine messages during a registration, which must still succeed.
     #[test]
     fn mutated_traffic_does_not_disturb_a_registration(
         seed in any::<u64>(),
@@ -138,8 +138,8 @@ proptest! {
             if sighting.to_server {
                 pair.inject_to_server(elsewhere, &payload);
             } else if payload.get(18) != Some(&34) {
-                // An unauthenticated answer to IKE_SA_INIT that differs only in its keys cannot be told from the
-                // real one; everything later can.
+                // Skip IKE_SA_INIT responses: they are unauthenticated, so the member cannot detect
+                // a modified key. All later messages are authenticated.
                 pair.inject_to_member(&payload);
             }
         }
@@ -149,7 +149,7 @@ proptest! {
         prop_assert!(half_open <= 20 && all <= 30);
     }
 
-    /// Mutated rekeys never change what a member holds.
+    /// A mutated rekey must not change the member's state.
     #[test]
     fn mutated_rekeys_are_refused(mutations in prop::collection::vec(mutation(), 1..5), cut in any::<bool>()) {
         let signer = ed25519_private_key();

@@ -1,4 +1,5 @@
-//! GSA_INBAND_REKEY: keys over the member's own IKE SA, confirmed like any IKEv2 request.
+//! Tests of GSA_INBAND_REKEY, which delivers keys over the member's IKE SA as an ordinary IKEv2
+//! request and response.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ fn registered() -> (Pair, IkeSaHandle) {
     (pair, ike_sa)
 }
 
-/// One new data SA in place of the registered one.
+/// Returns an inband rekey that replaces the registered data SA with a new one.
 fn new_key() -> InbandRekey {
     InbandRekey::Keys {
         gsa: new_data_sa(SPI),
@@ -52,7 +53,7 @@ fn confirmations(pair: &Pair) -> usize {
         .count()
 }
 
-/// What was sent in this exchange, in one direction.
+/// Returns the GSA_INBAND_REKEY packets sent in the given direction.
 fn sighted(pair: &Pair, to_server: bool) -> Vec<Sighting> {
     pair.wire
         .iter()
@@ -75,18 +76,19 @@ fn a_member_answers_an_inband_rekey_with_an_empty_message() {
     // The key server is the responder of this IKE SA, and this is its first request.
     assert_eq!(requests[0].payload[19..24], [0x00, 0, 0, 0, 0]);
     assert_eq!(answers[0].payload[19..24], [0x28, 0, 0, 0, 0]);
-    // Header, SK header, IV, Pad Length and ICV, with no payload inside.
+    // The response has only the IKE header, SK header, IV, Pad Length and ICV.
     assert_eq!(answers[0].payload[28], 0);
     assert_eq!(answers[0].payload.len(), 28 + 4 + 8 + 1 + 16);
 
-    // A repetition gets the same answer and installs nothing a second time.
+    // A retransmitted request gets the same response and does not install the keys again.
     pair.inject_to_member(&requests[0].payload);
     pair.collect();
     let answers = sighted(&pair, true);
     assert_eq!(answers.len(), 2);
     assert_eq!(answers[0].payload, answers[1].payload);
     assert!(pair.member_events.is_empty());
-    // A message that does not verify gets nothing, and its number is not used up.
+    // A request that fails the integrity check gets no response and does not consume its Message
+    // ID.
     let mut forged = requests[0].payload.clone();
     forged[23] = 1;
     pair.inject_to_member(&forged);
@@ -137,7 +139,7 @@ fn a_long_inband_rekey_travels_as_fragments() {
     assert_eq!(taken(&mut pair).data.len(), 20);
     let requests = sighted(&pair, false);
     assert!(requests.len() > 3 && requests.iter().all(|it| it.payload[16] == 53));
-    // The answer belongs to the first fragment: that one alone asks for it again.
+    // Only a duplicate of the first fragment triggers retransmission of the response.
     for (index, fragment) in requests.iter().enumerate() {
         let before = sighted(&pair, true).len();
         pair.inject_to_member(&fragment.payload);
@@ -164,7 +166,7 @@ fn inband_deletions_are_those_of_a_rekey() {
     assert!(rekey.deletes.all_data && rekey.deletes.excluded);
 }
 
-/// The Rekey SA of a group can be replaced inband too: the same AUTH_KEY goes on.
+/// An inband rekey can replace the group's Rekey SA. The new SA inherits the AUTH_KEY.
 #[test]
 fn an_inband_rekey_can_replace_the_rekey_sa() {
     let signer = ed25519_private_key();
@@ -203,7 +205,8 @@ fn an_inband_rekey_can_replace_the_rekey_sa() {
     };
     let over_new = gikev2::rekey::sender::build(&message, &rekey_sa_keys(&material), &signer, None);
     accepted(&mut receiver, pair.now, &over_new.expect("a message"));
-    // The old one goes after DTD, and at once when it is deleted by name.
+    // The old Rekey SA stays valid for the deactivation delay (DTD), unless it is explicitly
+    // deleted by SPI.
     accepted(&mut receiver, pair.now, &worked_example(0, &signer, WHOLE));
     pair.run_for(Duration::from_millis(100));
     let delete = InbandRekey::Deletes(vec![Delete::Rekey(vec![grants::REKEY_SPI])]);
@@ -306,7 +309,7 @@ fn an_ike_sa_that_is_needed_stays_up_whatever_else_happens_over_it() {
     let end = pair.now + Duration::from_secs(100);
     pair.server.keep_ike_sa(ike_sa, end);
     let parameters = crate::support::registration_parameters();
-    // Longer than one may be idle that nobody needs.
+    // This duration exceeds the normal idle timeout of an IKE SA.
     let idle = Duration::from_secs(15);
 
     send(&mut pair, ike_sa, &new_key()).expect("sent");

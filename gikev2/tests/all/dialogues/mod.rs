@@ -1,4 +1,4 @@
-//! Dialogues between both ends of the protocol, in virtual time.
+//! Tests of complete exchanges between a member and a key server, in virtual time.
 
 mod admission;
 mod eviction;

@@ -1,4 +1,5 @@
-//! IKE_SA_INIT: versions and ports here, requests and answers in the modules.
+//! Tests of IKE_SA_INIT. This module covers versions and ports; the submodules cover requests and
+//! responses.
 
 mod answers;
 mod malformed;
@@ -18,13 +19,13 @@ fn exchange(sighting: &Sighting) -> u8 {
     sighting.payload[18]
 }
 
-/// The messages of all IKE_SA_INIT exchanges.
+/// Returns all IKE_SA_INIT packets.
 fn openings(pair: &Pair) -> Vec<&Sighting> {
     let wire = pair.wire.iter();
     wire.filter(|sighting| exchange(sighting) == 34).collect()
 }
 
-/// What the key server answered to `source`.
+/// Returns the key server's first response to `source`.
 fn answer_to(pair: &Pair, source: SocketAddr) -> &Sighting {
     let mut wire = pair.wire.iter();
     wire.find(|sighting| sighting.remote == source)
@@ -39,7 +40,7 @@ fn clear_notify(sighting: &Sighting, notify_type: NotifyType) -> Option<Notify> 
     })
 }
 
-/// The first IKE_SA_INIT request of a member with this seed.
+/// Returns the first IKE_SA_INIT request of a member whose entropy is seeded with `seed`.
 fn opening_request(seed: u64) -> Vec<u8> {
     let mut entropy = SeededEntropy::new(seed);
     let now = std::time::Instant::now();

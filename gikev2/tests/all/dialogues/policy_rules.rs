@@ -1,4 +1,4 @@
-//! Rules of RFC 9838 for the policies of a registration: a member takes none that breaks one.
+//! Tests that a member rejects registration policies that violate RFC 9838.
 
 use gikev2::initiator::{Event, InitiatorError};
 use gikev2::rekey::RekeyError;
@@ -11,7 +11,7 @@ use gikev2::wire::{
 
 use crate::support::{Decision, Pair, grants, member_config, server_config};
 
-/// What a member makes of a grant that was changed.
+/// Registers with a grant modified by `change` and returns the member's resulting event.
 fn outcome(change: impl Fn(&mut Grant) + 'static) -> (Pair, Event) {
     let mut pair = Pair::new(member_config(), server_config());
     pair.decide = Box::new(move |_| {
@@ -23,7 +23,7 @@ fn outcome(change: impl Fn(&mut Grant) + 'static) -> (Pair, Event) {
     (pair, event)
 }
 
-/// The rule for which a member refuses a changed grant.
+/// Returns the rule that the member reports as violated by the modified grant.
 fn broken_rule(change: impl Fn(&mut Grant) + 'static) -> &'static str {
     match outcome(change).1 {
         Event::Unusable(rule) => rule,
@@ -52,7 +52,7 @@ fn data(grant: &mut Grant) -> &mut DataSaPolicy {
 const TWICE: &str = "a policy has two transforms of one type";
 const FOREIGN: &str = "a policy has a transform of a type it may not have";
 
-/// Why the Rekey SA of a changed grant cannot be set up.
+/// Returns the error from setting up the Rekey SA of the modified grant.
 fn setup(change: impl Fn(&mut Grant) + 'static) -> &'static str {
     let (pair, event) = outcome(change);
     let Event::Registered(mut registration) = event else {

@@ -1,4 +1,5 @@
-//! Private-use numbers travel only between ends that announced our Vendor ID to each other.
+//! Tests that private-use values are exchanged only between peers that both sent the getvpn Vendor
+//! ID.
 
 use std::time::{Duration, Instant};
 
@@ -76,11 +77,11 @@ fn a_member_without_the_vendor_id_gets_no_private_value_and_gives_none() {
     });
     let registration = pair.registered();
     assert!(!announced(&pair, true) && !announced(&pair, false));
-    // What it does not know would show among the unknown attributes.
+    // Any private attribute that was sent would appear among the member's unknown attributes.
     assert_eq!(registration.gsa, grants::plain().gsa);
     assert_eq!(registration.registration_id, None);
 
-    // The same from one that has it, for comparison.
+    // For comparison, repeat with a member that sends the Vendor ID.
     let mut pair = Pair::new(member_config(), server_config());
     pair.decide = Box::new(|_| Decision::accept(grant(&ed25519_private_key())));
     let registration = pair.registered();
@@ -91,7 +92,8 @@ fn a_member_without_the_vendor_id_gets_no_private_value_and_gives_none() {
     assert_eq!(registration.registration_id, Some(grants::REGISTRATION_ID));
 }
 
-/// A member of a key server that has our private extensions, or not: when it registered, what it got, and how it takes rekeys.
+/// Registers with a key server that has private extensions enabled or disabled. Returns the current
+/// time, the registration and the rekey receiver.
 fn registered_with(ours: bool) -> (Instant, Box<Registration>, Receiver) {
     let mut server = server_config();
     server.private_extensions = ours;
@@ -104,8 +106,8 @@ fn registered_with(ours: bool) -> (Instant, Box<Registration>, Receiver) {
     (pair.now, registration, receiver)
 }
 
-/// A GSA_REKEY is one message for everybody, so a group of both has private attributes in it. They are nothing to a
-/// member whose key server did not send the Vendor ID.
+/// All members receive the same GSA_REKEY, so rekeys in a mixed-vendor group contain private
+/// attributes. A member must ignore them if its key server did not send the Vendor ID.
 #[test]
 fn private_values_in_the_rekeys_of_another_make_are_not_taken() {
     for ours in [true, false] {
@@ -140,7 +142,9 @@ fn private_values_in_the_rekeys_of_another_make_are_not_taken() {
     }
 }
 
-/// Our key servers state the delay in each policy that changes it; for others, none is none (RFC 9838 §4.4.3.1.1).
+/// A getvpn key server sends the deactivation delay whenever it changes, so the previous value
+/// applies if it is absent. For third-party key servers, an absent delay means zero
+/// (RFC 9838 §4.4.3.1.1).
 #[test]
 fn a_replaced_rekey_sa_of_a_third_party_retires_at_once_unless_a_delay_is_stated() {
     let signer = ed25519_private_key();

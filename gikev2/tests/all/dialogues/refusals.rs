@@ -1,4 +1,4 @@
-//! Every refusal of a registration, and messages that do not belong where they arrive.
+//! Tests of rejected registrations and of messages that arrive in the wrong state.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn every_refusal_reaches_the_member_authenticated_and_leaves_the_ike_sa_up() {
             pair.rejections()
                 .contains(&&RejectReason::Registration(refusal))
         );
-        // The IKE SA is up: another group may be tried over it.
+        // The IKE SA is still established, so the member can try another registration on it.
         pair.decide = Box::new(|_| Decision::accept(grants::plain()));
         let parameters = crate::support::registration_parameters();
         assert!(
@@ -85,7 +85,7 @@ fn a_grant_that_does_not_fit_the_wire_is_told_as_registration_failed() {
     ));
 }
 
-/// A hostile or broken key server: policy and keys that do not belong together.
+/// Simulates a malicious or faulty key server whose keys do not match its policy.
 #[test]
 fn a_member_takes_no_grant_whose_keys_do_not_fit_the_policy() {
     type Case = (&'static str, fn() -> responder::Grant);
@@ -198,7 +198,7 @@ fn a_member_takes_no_grant_whose_keys_do_not_fit_the_policy() {
         match pair.outcome() {
             Event::Unusable(_)
             | Event::Failed(InitiatorError::PayloadSet(_) | InitiatorError::Malformed(_)) => {}
-            // What cannot even be written is refused by the key server itself.
+            // The key server itself rejects a grant that it cannot encode.
             Event::Refused(Refusal::RegistrationFailed) => {}
             other => panic!("{what}: {other:?}"),
         }
@@ -211,7 +211,7 @@ fn a_member_that_cannot_use_the_policy_says_so_with_no_proposal_chosen() {
     for again in [false, true] {
         let mut pair = Pair::new(member_config(), server_config());
         if again {
-            // Over an IKE SA that stands, too.
+            // Also test a registration on an already established IKE SA.
             pair.decide = Box::new(|_| Decision::accept(grants::plain()));
             pair.registered();
         }
@@ -273,8 +273,8 @@ fn a_receiver_only_member_gets_no_sender_ids() {
 
 #[test]
 fn a_message_in_the_wrong_state_leaves_no_trace() {
-    // Record a whole registration, then play its GSA_AUTH at a key server that has only seen IKE_SA_INIT of another
-    // IKE SA, with the SPIs patched in.
+    // Record a registration. Then replay its GSA_AUTH, with patched SPIs, against another IKE SA
+    // that has completed only IKE_SA_INIT.
     let mut recorded = Pair::new(member_config(), server_config());
     recorded.registered();
     let gsa_auth = recorded
@@ -326,7 +326,7 @@ fn a_response_flag_or_the_wrong_direction_is_ignored() {
         pair.inject_to_server(member_address(), &forged);
     }
     assert!(pair.server.poll_transmit().is_none());
-    // The member's own requests thrown back at it.
+    // Reflect the member's own request back to the member.
     pair.inject_to_member(&request);
     assert!(pair.member.poll_transmit().is_none() && pair.member.poll_event().is_none());
 }

@@ -1,4 +1,5 @@
-//! Registration with certificates (RFC 7427), over every kind of key, and the ways it must fail.
+//! Tests of registration with certificates (RFC 7427), covering every key type and the failure
+//! cases.
 
 use gikev2::crypto::certificate::CertificateError;
 use gikev2::exchange::authentication::{AuthenticationError, CertificateCredentials, Credentials};
@@ -196,7 +197,7 @@ fn another_member_cannot_play_the_key_server() {
         Event::Failed(InitiatorError::Authentication(AuthenticationError::IdentityNotAllowed)) => {}
         other => panic!("{other:?}"),
     }
-    // Well before an idle IKE SA would be closed.
+    // Stop well before the idle timeout would close the IKE SA.
     pair.run_for(std::time::Duration::from_secs(7));
     let told = pair
         .server_events
@@ -210,7 +211,8 @@ fn a_distinguished_name_is_an_identity_too() {
     let authority = Authority::new("getvpn test authority");
     let member = authority.issue(MEMBER, Kind::EcdsaP256, NOW, authority.anchors());
     let server = authority.issue(SERVER, Kind::EcdsaP256, NOW, authority.anchors());
-    // CN=ks-0.keyserver.getvpn as rcgen writes it: SET, SEQUENCE, commonName, UTF8String.
+    // DER encoding of CN=ks-0.keyserver.getvpn as produced by rcgen: SET, SEQUENCE, commonName,
+    // UTF8String.
     let mut name = vec![
         0x30, 32, 0x31, 30, 0x30, 28, 0x06, 3, 0x55, 0x04, 0x03, 0x0c, 21,
     ];

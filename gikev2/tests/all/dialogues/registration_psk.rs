@@ -1,4 +1,4 @@
-//! Registration with a pre-shared key, over every key exchange.
+//! Tests of registration with a pre-shared key, for every key exchange method.
 
 use crate::support::{Pair, grants, member_config, server_config};
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};

@@ -1,4 +1,5 @@
-//! GSA_REKEY messages made by hand: with everything right but one payload; and what a member answers.
+//! Tests with manually built GSA_REKEY messages that have one missing or invalid payload, and of
+//! the member's acknowledgements.
 
 use gikev2::crypto::signature::Signer;
 use gikev2::exchange::encrypted::{authenticated_octets, seal};
@@ -17,7 +18,7 @@ use crate::support::{Decision, Pair, grants, member_config, server_config};
 
 const SPI: Spi = Spi(0xc0ff_ee02);
 
-/// Policy and key of one new data SA, and these Sender-IDs.
+/// Builds the GSA and KD payloads for one new data SA, including `sender_ids`.
 fn policy_and_keys(sender_ids: &[u32]) -> Vec<Payload> {
     let keys = rekey_sa_keys(&grants::rekey_material());
     let key = grants::counting(7, 36);
@@ -44,7 +45,7 @@ fn policy_and_keys(sender_ids: &[u32]) -> Vec<Payload> {
     ]
 }
 
-/// A message that decrypts, with these payloads and, from `signer`, an AUTH payload that verifies.
+/// Encrypts `payloads` as a GSA_REKEY. Appends a valid AUTH payload if `signer` is given.
 fn sealed(message_id: u32, mut payloads: Vec<Payload>, signer: Option<&dyn Signer>) -> Vec<u8> {
     let header = Header {
         initiator_spi: grants::REKEY_SPI.initiator_half(),
@@ -81,7 +82,8 @@ fn a_message_without_auth_is_dropped_although_it_decrypts() {
         Err(RekeyError::Signature(cause)) => assert!(cause.starts_with("no AUTH"), "{cause}"),
         other => panic!("{other:?}"),
     }
-    // With AUTH the same payloads are taken, and their number was not used up.
+    // With AUTH, the same payloads are accepted. The unsigned message did not consume the Message
+    // ID.
     let signed = sealed(5, policy_and_keys(&[]), Some(&signer));
     let message = accepted(&mut receiver, pair.now, &[signed]);
     assert_eq!(message.data[0].0, SPI);
@@ -127,7 +129,8 @@ fn a_refused_message_uses_up_its_number_and_no_copy_of_it_is_acknowledged() {
     assert!(message.acknowledgement.is_some());
 }
 
-/// Only our own key servers ask for acknowledgements, and those are messages of an exchange of their own.
+/// GSA_REKEY has no response. Acknowledgements are a separate exchange that only getvpn key servers
+/// request.
 #[test]
 fn a_rekey_gets_no_response() {
     let mut config = member_config();

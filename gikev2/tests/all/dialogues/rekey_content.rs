@@ -1,5 +1,5 @@
-//! What authentic GSA_REKEY messages do: new Rekey SAs, changed signing keys, deletions, and contents that break the
-//! rules.
+//! Tests of authenticated GSA_REKEY content: new Rekey SAs, signing key changes, deletions and rule
+//! violations.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ fn refused(receiver: &mut Receiver, now: Instant, datagram: &[u8]) -> RekeyError
     }
 }
 
-/// Brings the second Rekey SA with this keying material, over the first one.
+/// Builds a rekey on the first Rekey SA that installs the second Rekey SA with `material`.
 fn successor(message_id: u32, material: &Secret, signer: &dyn Signer) -> Vec<u8> {
     let gsa = GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(
@@ -52,7 +52,8 @@ fn a_new_rekey_sa_takes_over_and_the_old_one_retires() {
     assert_eq!(message.new_rekey, Some(SECOND_REKEY_SPI));
     assert_eq!(receiver.current(), Some(SECOND_REKEY_SPI));
 
-    // Until DTD is over the old Rekey SA still takes messages, afterwards only copies are recognised.
+    // The old Rekey SA accepts new messages until the deactivation delay (DTD) ends. After that it
+    // only recognizes duplicates.
     accepted(
         &mut receiver,
         pair.now + Duration::from_secs(1),
@@ -68,7 +69,7 @@ fn a_new_rekey_sa_takes_over_and_the_old_one_retires() {
         })
     ));
 
-    // Numbers start again at zero over the new one.
+    // Message IDs restart at zero on the new Rekey SA.
     let gsa = new_data_sa(Spi(0xc0ff_ee03));
     let key = counting(7, 36);
     let over_new = gikev2::rekey::sender::RekeyMessage {
@@ -384,7 +385,8 @@ fn a_registration_is_overtaken_by_what_it_does_not_know_of_and_by_nothing_else()
         accepted(&mut receiver, pair.now, &[message]);
         assert!(receiver.is_ahead_of(&registration));
         assert_ne!(receiver.position(), before);
-        // One that counts the message is taken, also by a member that was excluded.
+        // A registration whose initial Message ID accounts for the rekey is up to date, even for an
+        // excluded member, unless the Rekey SA was replaced.
         if let Some(SaPolicy::Rekey(policy)) = registration.gsa.policies.first_mut() {
             policy.initial_message_id = Some(6);
         }
@@ -398,7 +400,7 @@ fn a_registration_that_raced_with_a_rekey_does_not_turn_it_back() {
     let signer = ed25519_private_key();
     let (pair, mut receiver) = member(&signer, 5);
     accepted(&mut receiver, pair.now, &worked_example(9, &signer, WHOLE));
-    // The same registration again, which still says that message 5 comes next.
+    // Apply a registration that predates message 9.
     let algorithm = signer.algorithm().algorithm_identifier();
     let mut again = crate::support::Pair::new(
         crate::support::member_config(),

@@ -1,4 +1,4 @@
-//! Fragments of rekeys that another member made. It has the key that protects them, and not the one that signs.
+//! Tests of rekey fragments forged by another member, which has the KEK but not the signing key.
 
 use gikev2::exchange::encrypted::seal_fragment;
 use gikev2::rekey::receiver::Received;
@@ -8,7 +8,7 @@ use gikev2::wire::{Message, PayloadType};
 use crate::support::grants;
 use crate::support::group::{accepted, ed25519_private_key, long_rekey, member, rekey_sa_keys};
 
-/// A fragment in this place, with the header of `genuine` and another content.
+/// Forges fragment `number` of `total`, with the header of `genuine` and different content.
 fn forged(genuine: &[u8], number: u16, total: u16) -> Vec<u8> {
     let header = Message::parse(genuine).expect("a message").header;
     let keys = rekey_sa_keys(&grants::rekey_material());
@@ -24,7 +24,8 @@ fn what_another_member_sent_before_does_not_keep_a_rekey_from_being_put_together
     let genuine = long_rekey(5);
     let total = u16::try_from(genuine.len()).expect("few");
     assert!(total > 2);
-    // Cut into more parts than the true one, in several ways, and at last into as many.
+    // Send forged fragments with several larger fragment counts, and finally with the genuine
+    // count.
     for total in (total + 1..total + 9).chain([total]) {
         let forged = forged(&genuine[0], 1, total);
         let received = receiver.handle(pair.now, &forged);
@@ -49,7 +50,7 @@ fn a_forged_last_fragment_costs_no_copy_of_the_rekey() {
     assert_eq!(refused.count(), 1, "the message with the forged end");
     let message = accepted(&mut receiver, pair.now, std::slice::from_ref(last));
     assert_eq!(message.message_id, 5);
-    // Its copies are known by all of their fragments.
+    // Every fragment of a retransmission is recognized as a duplicate.
     for datagram in &genuine {
         let received = receiver.handle(pair.now, datagram);
         let duplicate = matches!(received, Ok(Received::Duplicate { .. }));

@@ -1,4 +1,5 @@
-//! Loss, repetition, reordering, small packets: registration gets through, and repetitions change nothing.
+//! Tests that registration tolerates loss, duplication, reordering and a small MTU, and that
+//! retransmissions are idempotent.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::support::{
     Decision, Link, Pair, grants, member_address, member_config, server_address, server_config,
 };
 
-/// An answer that fits no single packet.
+/// Returns a grant whose response is too large for one packet.
 fn long_answer() -> Decision {
     let mut grant = grants::plain();
     grant.keys.wrap_keys = Vec::new();
@@ -74,7 +75,7 @@ fn small_packets_get_through_as_fragments() {
 
 #[test]
 fn a_way_that_loses_large_packets_gets_small_ones_after_some_repetitions_in_both_directions() {
-    // What IPv4 packets of 1200 octets hold, and of 576, the least that is used.
+    // UDP payload sizes for IPv4 packets of 1200 bytes and of 576 bytes, the smallest size used.
     for longest in [1200 - 28, 576 - 28] {
         let mut pair = Pair::new(member_config(), server_config());
         pair.link.longest = longest;
@@ -140,7 +141,8 @@ fn repeated_requests_get_the_identical_answer() {
         pair.collect();
         assert_eq!(pair.wire.len(), before + 1);
         assert_eq!(pair.wire[before].payload, answer.payload);
-        // A recording played from elsewhere, or faster than a member repeats, is not answered.
+        // A replay gets no response if it comes from another address or sooner than a member would
+        // retransmit.
         let elsewhere = std::net::SocketAddr::from(([203, 0, 113, 1], 848));
         pair.inject_to_server(elsewhere, &last_request.payload);
         pair.inject_to_server(member_address(), &last_request.payload);
@@ -165,7 +167,8 @@ fn repeated_requests_get_the_identical_answer() {
 
 #[test]
 fn only_the_first_fragment_of_a_repetition_asks_for_the_answer() {
-    // The link is cut when GSA_AUTH is sent, so IKE_INTERMEDIATE is the last request the key server saw.
+    // Stop as soon as GSA_AUTH is sent, so that IKE_INTERMEDIATE is the last request the key server
+    // received.
     let mut member = member_config();
     member.fragment_size = 548;
     let mut pair = Pair::new(member, server_config());

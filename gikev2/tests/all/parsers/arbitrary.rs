@@ -1,4 +1,4 @@
-//! Properties over all values and over all octets.
+//! Property tests with arbitrary values and arbitrary bytes.
 
 use gikev2::crypto::aead::{AeadAlgorithm, AeadKey};
 use gikev2::crypto::certificate::TrustAnchors;
@@ -112,7 +112,7 @@ proptest! {
         prop_assert_eq!(fragment.open(&key).map(|octets| octets.to_vec()), Ok(part));
     }
 
-    /// RFC 9838 §2.4.1.1: lengths as if IV, padding and ICV were absent.
+    /// Per RFC 9838 §2.4.1.1, the signed length fields exclude the IV, padding and ICV.
     #[test]
     fn authenticated_octets_are_header_and_chain_with_adjusted_lengths(
         header in header(),
@@ -150,8 +150,8 @@ proptest! {
         let _ = chain.signature_range();
     }
 
-    /// A proper generic header first, so that the octets reach the payload's own parser; whatever it accepts must be
-    /// writable, and then reads back the same.
+    /// Prepends a valid generic header so that the bytes reach the payload parser. Any payload that
+    /// the parser accepts must round-trip.
     #[test]
     fn arbitrary_contents_never_panic_and_what_is_accepted_can_be_written(
         content in vec(any::<u8>(), 0..120),
@@ -166,7 +166,7 @@ proptest! {
         }
     }
 
-    /// One changed octet in a well-formed chain reaches deep into the nested structures.
+    /// Mutating a well-formed chain exercises the parsers of deeply nested structures.
     #[test]
     fn damaged_payloads_never_panic_and_what_is_accepted_can_be_written(
         payload in payload(),

@@ -1,4 +1,5 @@
-//! Limits: what is too much is refused, by readers before they copy and by writers before they truncate.
+//! Tests of size limits. Parsers must reject oversized input before copying it, and writers must
+//! fail instead of truncating.
 
 use gikev2::wire::id::LONGEST_IDENTIFICATION;
 use gikev2::wire::payload::MOST_PAYLOADS;
@@ -45,7 +46,7 @@ fn a_length_that_does_not_fit_its_field_is_an_error_and_never_cut() {
             proposals: vec![proposal],
         }
     )));
-    // 52 octets each: 1300 keys are more than one bag can say.
+    // At 52 bytes each, 1300 keys overflow the length field of a key bag.
     let bag = MemberKeyBag {
         wrap_keys: (1..=1300).map(wrapped_key).collect(),
         ..MemberKeyBag::default()
@@ -139,7 +140,7 @@ fn readers_stop_at_their_limits() {
     let most = vec![notify.clone(); MOST_PAYLOADS];
     let mut chain = Chain::write(&most).expect("fits");
     assert_eq!(chain.parse(), Ok(most));
-    // One more in front, by hand.
+    // Prepend one more payload manually, because the writer enforces the same limit.
     let mut octets = vec![PayloadType::NOTIFY.0, 0, 0, 8, 0, 0, 0x40, 0];
     octets.extend_from_slice(&chain.octets);
     chain.octets = octets.into();
@@ -161,7 +162,8 @@ fn readers_stop_at_their_limits() {
     ));
 }
 
-/// The largest tree update that fits: what every member of a full group has to read.
+/// Uses about the largest key tree update that fits in one bag. Every member of a full group must
+/// be able to parse it.
 #[test]
 fn a_bag_full_of_tree_keys_is_read() {
     let bag = MemberKeyBag {

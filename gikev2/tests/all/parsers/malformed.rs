@@ -1,4 +1,5 @@
-//! One broken rule at a time: the error says which field, where, and what was found.
+//! Tests that each violate one format rule. The error must report the field, its offset and the
+//! value found.
 
 use gikev2::wire::*;
 
@@ -10,7 +11,7 @@ pub(crate) fn octets(text: &str) -> Vec<u8> {
     hex::decode(digits).expect("hexadecimal")
 }
 
-/// Reads one payload with this content.
+/// Parses one payload whose body is the hex string `content`.
 pub(crate) fn parse(payload_type: PayloadType, content: &str) -> Result<Vec<Payload>, ParseError> {
     let content = octets(content);
     let length = u16::try_from(content.len() + 4).expect("short");
@@ -23,7 +24,7 @@ pub(crate) fn parse(payload_type: PayloadType, content: &str) -> Result<Vec<Payl
     .parse()
 }
 
-/// What an error is about.
+/// Returns the name of the field that the parse error refers to.
 pub(crate) fn field(result: Result<Vec<Payload>, ParseError>) -> &'static str {
     match result.expect_err("malformed") {
         ParseError::Truncated { field, .. }
@@ -162,7 +163,7 @@ fn unknown_payloads_are_skipped_unless_they_are_critical() {
             })
         );
     }
-    // The bit means nothing in front of a type that is known.
+    // The Critical bit is ignored for known payload types.
     let chain = Chain {
         first: PayloadType::NOTIFY,
         octets: octets("0080000c 0000402d 00000001").into(),
@@ -216,12 +217,12 @@ fn encrypted_payloads_end_a_message_and_are_never_inside_another() {
     }
     let fragment = message("35", &format!("29000021 00020002 {sealed}"));
     assert!(Message::parse(&fragment).is_ok());
-    // RFC 7296 §2.5: a higher minor version is read like ours.
+    // A higher minor version must be accepted (RFC 7296 §2.5).
     let newer = message("2e", &format!("2900001d {sealed}")).tap(|octets| octets[17] = 0x21);
     assert!(Message::parse(&newer).is_ok());
 }
 
-/// Changes a value in passing.
+/// Helper for mutating a value inside an expression.
 trait Tap: Sized {
     fn tap(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);

@@ -1,5 +1,5 @@
-//! Parsers and writers of every payload: what is written reads back the same, nothing a peer sends can do more than
-//! return an error, and each rule of the format has a message that breaks only it.
+//! Tests of all payload parsers and writers. Values must round-trip, arbitrary input must not cause
+//! a panic, and each format rule has an input that violates only that rule.
 
 mod arbitrary;
 mod limits;

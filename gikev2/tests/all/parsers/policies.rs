@@ -1,4 +1,4 @@
-//! Broken rules of GSA and KD payloads, one at a time (RFC 9838 §4.4, §4.5).
+//! Tests that each violate one rule of the GSA or KD payload (RFC 9838 §4.4, §4.5).
 
 use gikev2::wire::*;
 
@@ -8,7 +8,7 @@ const SELECTORS: &str = "07000010 0000ffff 00000000 ffffffff 07000010 0000ffff e
 const CIPHER: &str = "0300000c 01000014 800e0100";
 const NUMBERS: &str = "00000008 05000002";
 
-/// A GSA payload with one ESP policy of these parts behind the SPI.
+/// Parses a GSA payload with one ESP policy, in which the hex strings `parts` follow the SPI.
 fn esp_policy(parts: &[&str]) -> Result<Vec<Payload>, ParseError> {
     let parts = parts.concat();
     let length = octets(&parts).len() + 8;
@@ -19,7 +19,7 @@ fn esp_policy(parts: &[&str]) -> Result<Vec<Payload>, ParseError> {
 #[test]
 fn a_policy_ends_its_transforms_itself_and_stays_inside() {
     assert!(esp_policy(&[SELECTORS, CIPHER, NUMBERS]).is_ok());
-    // Nobody ends the list: the attribute behind is read as a transform.
+    // No transform is marked as last, so the following attribute is parsed as a transform.
     let endless = ["03000008 05000002", "00010004 00000e10"];
     for (what, parts) in [
         ("transform last substructure", vec![SELECTORS, CIPHER]),
@@ -104,7 +104,8 @@ fn policies_and_bags_have_known_protocols_and_their_spi_size() {
     }
 }
 
-/// A KD payload with one Group Key Bag for ESP or one Member Key Bag, holding one attribute.
+/// Parses a KD payload with a single attribute, in an ESP Group Key Bag if `group` is set and in a
+/// Member Key Bag otherwise.
 fn bag(group: bool, attribute: &str) -> Result<Vec<Payload>, ParseError> {
     let length = octets(attribute).len() + if group { 8 } else { 4 };
     let start = if group {
@@ -150,7 +151,7 @@ fn wrapped_keys_have_sane_lengths_and_the_right_key_ids() {
     }
 }
 
-/// RFC 9838 §4.5.3.3 does not fix the width.
+/// RFC 9838 §4.5.3.3 does not specify the length of a Sender-ID attribute.
 #[test]
 fn sender_ids_of_one_to_four_octets_are_read() {
     for (attribute, expected) in [

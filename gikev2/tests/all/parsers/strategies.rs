@@ -1,4 +1,4 @@
-//! Values of every payload, within what the format can carry.
+//! Proptest strategies for every payload type, limited to encodable values.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -44,7 +44,7 @@ pub(crate) fn traffic_selector() -> impl Strategy<Value = TrafficSelector> {
     })
 }
 
-/// Attributes of types nobody has registered.
+/// Generates attributes with unregistered types.
 fn unknown_attribute() -> impl Strategy<Value = Attribute> {
     let attribute_type = 20_000_u16..0x8000;
     prop_oneof![
@@ -341,7 +341,7 @@ fn key_download() -> impl Strategy<Value = KeyDownload> {
     })
 }
 
-/// Any payload.
+/// Generates a payload of any type.
 pub(crate) fn payload() -> impl Strategy<Value = Payload> {
     let selectors = || vec(traffic_selector(), 0..5);
     prop_oneof![

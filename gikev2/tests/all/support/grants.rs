@@ -1,4 +1,4 @@
-//! What a key server hands out in these tests.
+//! Fixtures for the policies and keys that the test key server grants.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,17 +18,17 @@ pub(crate) const SENDER_ID: u32 = 5;
 /// DER AlgorithmIdentifier of Ed25519.
 pub(crate) const ED25519: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
-/// Octets counting up from `first`.
+/// Returns a secret of `length` consecutive byte values, starting at `first`.
 pub(crate) fn counting(first: u8, length: u8) -> Secret {
     Secret::new((0..length).map(|step| first.wrapping_add(step)).collect())
 }
 
-/// Keying material of the first Rekey SA: GSK_e with salt, then GSK_w.
+/// Returns the keying material of the first Rekey SA: GSK_e with its salt, followed by GSK_w.
 pub(crate) fn rekey_material() -> Secret {
     counting(0x00, 68)
 }
 
-/// Keying material of the first data SA.
+/// Returns the keying material of the first data SA.
 pub(crate) fn data_material() -> Secret {
     counting(0x80, 36)
 }
@@ -41,7 +41,8 @@ fn udp_848(address: [u8; 4]) -> TrafficSelector {
     }
 }
 
-/// A Rekey SA with AES-GCM-256 and KW_5649_256; `algorithm` only at registration.
+/// Returns a Rekey SA policy with AES-GCM-256 and KW_5649_256. Pass the signature `algorithm` only
+/// for a registration.
 pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPolicy {
     let mut transforms = vec![
         Transform::encryption(EncryptionId::AES_GCM_16, Some(256)),
@@ -60,7 +61,7 @@ pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPo
     }
 }
 
-/// An ESP SA with AES-GCM-256 for everything.
+/// Returns an ESP policy with AES-GCM-256 that matches all IPv4 traffic.
 pub(crate) fn data_policy(spi: Spi) -> DataSaPolicy {
     let mut policy = DataSaPolicy::esp(
         spi,
@@ -84,7 +85,8 @@ pub(crate) fn group_wide(registration: bool) -> GroupWidePolicy {
     }
 }
 
-/// A Rekey SA signed with `algorithm` by the holder of `auth_key`, one ESP SA, and a Sender-ID.
+/// Returns a grant with a Rekey SA, one ESP SA and a Sender-ID. Rekeys are verified with
+/// `algorithm` and `auth_key`.
 pub(crate) fn signed_by(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
     Grant {
         gsa: GroupSecurityAssociation {
@@ -108,12 +110,12 @@ pub(crate) fn signed_by(algorithm: &[u8], auth_key: Vec<u8>) -> Grant {
     }
 }
 
-/// [`signed_by`] the Ed25519 key of RFC 8032 test 1.
+/// Returns the grant from [`with_auth_key`] for the Ed25519 key of RFC 8032 test 1.
 pub(crate) fn plain() -> Grant {
     signed_by(ED25519, ed25519_public_key())
 }
 
-/// SubjectPublicKeyInfo of the public key of RFC 8032 §7.1 test 1.
+/// Returns the SubjectPublicKeyInfo of the public key from RFC 8032 §7.1 test 1.
 pub(crate) fn ed25519_public_key() -> Vec<u8> {
     hex::decode(
         "302a300506032b6570032100d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a",

@@ -1,4 +1,4 @@
-//! A group's rekey channel: what a key server holds, and members that came in by registration.
+//! Helpers for rekey tests: the key server's keys, message builders and registered members.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -16,10 +16,10 @@ use gikev2::wire::{
 
 use super::{Decision, Pair, grants, member_config, server_config};
 
-/// Larger than any message: no fragments.
+/// A fragment size larger than any test message, which disables fragmentation.
 pub(crate) const WHOLE: usize = 65_000;
 
-/// The Ed25519 key of RFC 8032 §7.1 test 1.
+/// Returns the Ed25519 private key from RFC 8032 §7.1 test 1.
 pub(crate) fn ed25519_private_key() -> PrivateKey {
     let der = "302e020100300506032b6570042204209d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
     PrivateKey::from_pkcs8(&hex::decode(der).expect("hex")).expect("a key we can use")
@@ -30,7 +30,7 @@ pub(crate) fn rekey_sa_keys(material: &Secret) -> RekeySaKeys {
     RekeySaKeys::new(cipher, material).expect("the right length")
 }
 
-/// A member of the group signed by `signer`, whose next rekey has the number `first`.
+/// Registers a member that expects rekeys signed by `signer`, starting at Message ID `first`.
 pub(crate) fn member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
     let mut pair = Pair::new(member_config(), server_config());
     let (algorithm, auth_key) = (
@@ -51,7 +51,7 @@ pub(crate) fn member(signer: &dyn Signer, first: u32) -> (Pair, Receiver) {
     (pair, receiver)
 }
 
-/// Policy of a rekey with one new data SA.
+/// Returns the GSA payload for a rekey with one new data SA.
 pub(crate) fn new_data_sa(spi: Spi) -> GroupSecurityAssociation {
     GroupSecurityAssociation {
         policies: vec![SaPolicy::Data(grants::data_policy(spi))],
@@ -66,7 +66,8 @@ pub(crate) fn delete_data(spi: Spi) -> Delete {
     }
 }
 
-/// The rekey of the reference's worked example: a new ESP SA in place of the registered one.
+/// Builds the rekey of the reference test vector, which replaces the registered ESP SA with a new
+/// one.
 pub(crate) fn worked_example(
     message_id: u32,
     signer: &dyn Signer,
@@ -97,7 +98,7 @@ pub(crate) fn worked_example(
     .expect("a message")
 }
 
-/// Builds a message over the first Rekey SA with anything in it.
+/// Builds an unfragmented rekey with the given content on the first Rekey SA.
 pub(crate) fn build(
     message_id: u32,
     gsa: Option<&GroupSecurityAssociation>,
@@ -124,7 +125,7 @@ pub(crate) fn build(
     datagrams.remove(0)
 }
 
-/// Hands over datagrams and expects the last to complete an acceptable message.
+/// Passes `datagrams` to the receiver and asserts that the last one completes an accepted rekey.
 pub(crate) fn accepted(
     receiver: &mut Receiver,
     now: Instant,
@@ -145,7 +146,7 @@ pub(crate) fn accepted(
 
 pub(crate) const SECOND_REKEY_SPI: RekeySpi = RekeySpi(*b"rekeysa3rekeysa4");
 
-/// A rekey with twelve new SAs, more than fit one packet, in fragments of 600 octets at most.
+/// Builds a rekey with twelve new SAs, split into fragments of at most 600 bytes.
 pub(crate) fn long_rekey(message_id: u32) -> Vec<Vec<u8>> {
     let spis: Vec<Spi> = (0..12).map(|index| Spi(0xc0ff_0000 + index)).collect();
     let policies = spis.iter().map(|spi| grants::data_policy(*spi));

@@ -1,5 +1,6 @@
-//! Both ends in one virtual world: a link that loses, repeats, reorders and cuts off, a clock that jumps from event
-//! to event, and random octets from a seed. Nothing here sleeps.
+//! Deterministic simulation of an initiator and a responder. The link can drop, duplicate and
+//! reorder datagrams, and limit their size. Entropy is seeded, and the virtual clock jumps to the
+//! next event without sleeping.
 
 pub(crate) mod grants;
 pub(crate) mod group;
@@ -17,22 +18,23 @@ use gikev2::wire::{IdType, Identification};
 use gikev2::{Secret, Transmit};
 use test_support::SeededEntropy;
 
-/// 2026-07-01 00:00 UTC; the certificates of [`pki`] are valid around it.
+/// 2026-07-01 00:00 UTC, which is within the validity period of the [`pki`] certificates.
 pub(crate) const UNIX_TIME: u64 = 1_782_864_000;
 
-/// The group everybody registers to.
+/// ID of the test group.
 pub(crate) const GROUP: u32 = 1234;
 
-/// How the link treats datagrams.
+/// Fault injection settings of the simulated link.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) loss_percent: u64,
     pub(crate) duplicate_percent: u64,
-    /// Each datagram takes between 5 ms and this much longer.
+    /// Maximum random delay added to the 5 ms base latency.
     pub(crate) jitter: Duration,
-    /// Longest UDP payload that gets through.
+    /// Maximum UDP payload size. Larger datagrams are dropped.
     pub(crate) longest: usize,
-    /// A NAT in front of the member: the address and port the key server sees for each port of the member.
+    /// Optional NAT in front of the member. Maps the member's socket address to the one that the
+    /// key server sees.
     pub(crate) nat: Option<fn(SocketAddr) -> SocketAddr>,
 }
 
@@ -48,7 +50,7 @@ impl Default for Link {
     }
 }
 
-/// One shared secret for every member whose name ends in the right domain.
+/// Key store with a pre-shared key for exactly one identity.
 pub(crate) struct OnePreSharedKey {
     pub(crate) identity: Identification,
     pub(crate) key: Secret,
@@ -86,7 +88,7 @@ pub(crate) fn registration_parameters() -> RegistrationParameters {
     }
 }
 
-/// A member that uses a pre-shared key.
+/// Returns the configuration of a member that uses a pre-shared key.
 pub(crate) fn member_config() -> initiator::Config {
     initiator::Config::new(
         member_identity(),
@@ -96,7 +98,7 @@ pub(crate) fn member_config() -> initiator::Config {
     )
 }
 
-/// A key server that knows that member.
+/// Returns the configuration of a key server that has the test member's pre-shared key.
 pub(crate) fn server_config() -> responder::Config {
     let mut config = responder::Config::new(server_identity());
     config.pre_shared_keys = Some(Box::new(OnePreSharedKey {
@@ -114,11 +116,11 @@ pub(crate) fn server_address() -> SocketAddr {
     SocketAddr::from(([172, 20, 0, 2], 848))
 }
 
-/// What the owner of the responder does with a registration.
+/// The test key server's decision on a registration request.
 pub(crate) enum Decision {
     Accept(Box<Grant>),
     Refuse(Refusal),
-    /// The test answers later.
+    /// Leaves the request pending, so that the test can respond later.
     Wait,
 }
 
@@ -144,7 +146,7 @@ struct Flight {
     payload: Vec<u8>,
 }
 
-/// One member and one key server.
+/// A simulated member and key server, connected by a link.
 pub(crate) struct Pair {
     pub(crate) now: Instant,
     pub(crate) unix_time: u64,
@@ -156,7 +158,7 @@ pub(crate) struct Pair {
     pub(crate) server_events: Vec<responder::Event>,
     pub(crate) open_registrations: Vec<(RegistrationHandle, Box<RegistrationRequest>)>,
     pub(crate) decide: Box<dyn FnMut(&RegistrationRequest) -> Decision>,
-    /// Every datagram sent, before the link did anything to it.
+    /// Every datagram as sent, before fault injection.
     pub(crate) wire: Vec<Sighting>,
     in_flight: BTreeMap<(Instant, u64), Flight>,
     serial: u64,
@@ -199,7 +201,7 @@ impl Pair {
         }
     }
 
-    /// Lets the world run for `time`.
+    /// Runs the simulation for `duration` of virtual time.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -229,7 +231,7 @@ impl Pair {
         }
     }
 
-    /// Runs until the member has an event that ends a registration, and returns it.
+    /// Runs until the member emits an event, and returns that event.
     pub(crate) fn outcome(&mut self) -> initiator::Event {
         for _ in 0..600 {
             self.run_for(Duration::from_millis(100));
@@ -240,7 +242,7 @@ impl Pair {
         panic!("no event of the member within a minute");
     }
 
-    /// Runs to a successful registration.
+    /// Runs until the member is registered. Panics on any other outcome.
     pub(crate) fn registered(&mut self) -> Box<initiator::Registration> {
         match self.outcome() {
             initiator::Event::Registered(registration) => registration,
@@ -251,7 +253,7 @@ impl Pair {
         }
     }
 
-    /// The reasons the key server gave for refusing something.
+    /// Returns the key server's rejection reasons.
     pub(crate) fn rejections(&self) -> Vec<&responder::RejectReason> {
         self.server_events
             .iter()
@@ -288,7 +290,7 @@ impl Pair {
         );
     }
 
-    /// Takes what both ends have to say, and puts datagrams on the link.
+    /// Drains the events of both peers and queues their outgoing datagrams on the link.
     pub(crate) fn collect(&mut self) {
         loop {
             let mut quiet = true;

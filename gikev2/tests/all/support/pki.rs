@@ -1,4 +1,4 @@
-//! Authorities and certificates, made by a library that is not ours.
+//! Test CAs and certificates, generated independently with `rcgen`.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-/// Kinds of keys.
+/// Key algorithm of a test certificate or signer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     RsaPss,
@@ -30,12 +30,12 @@ fn key_pair(kind: Kind) -> KeyPair {
     .expect("a key pair")
 }
 
-/// A private key of ours of that kind.
+/// Generates a private key of the given type.
 pub(crate) fn private_key(kind: Kind) -> PrivateKey {
     PrivateKey::from_pkcs8(key_pair(kind).serialized_der()).expect("a key we can use")
 }
 
-/// The years in which a certificate is valid.
+/// Start and end year of a certificate that is valid during the tests.
 pub(crate) const NOW: (i32, i32) = (2025, 2030);
 pub(crate) const EXPIRED: (i32, i32) = (2020, 2024);
 
@@ -58,7 +58,7 @@ impl Authority {
         Arc::new(TrustAnchors::new([self.0.der().to_vec()]).expect("an authority"))
     }
 
-    /// Credentials for `name` that trust `anchors`.
+    /// Issues credentials for `name` that trust `trust_anchors`.
     pub(crate) fn issue(
         &self,
         name: &str,

@@ -1,23 +1,23 @@
-//! The cipher an SA uses, behind a trait: which library is fastest depends on the processor.
+//! AEAD abstraction for ESP. It is a trait because the fastest library depends on the CPU.
 
 use crate::esp::KeyMaterial;
 
-/// Octets of the ICV of every algorithm we use.
+/// ICV length in bytes for all supported algorithms.
 pub const ICV: usize = 16;
 
-/// The ICV does not fit.
+/// ICV verification failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the ICV does not fit")]
 pub struct AuthenticationFailed;
 
-/// One expanded key. It does not know the salt: the caller makes the whole nonce.
+/// An AEAD cipher with an expanded key. The caller builds the full nonce, including the salt.
 pub trait PacketAead: Send + Sync {
-    /// Encrypts `text` in place and returns its ICV. The caller answers for the nonce: never twice
-    /// under one key.
+    /// Encrypts `text` in place and returns its ICV. The caller must never reuse a nonce with the
+    /// same key.
     fn seal(&self, nonce: &[u8; 12], associated: &[u8; 8], text: &mut [u8]) -> [u8; ICV];
 
-    /// Decrypts `text_and_icv` in place; the plaintext is all but the last 16 octets.
-    /// Fails when the ICV does not fit; the octets are worthless then.
+    /// Decrypts `text_and_icv` in place. The plaintext is everything except the last 16 bytes.
+    /// Fails if the ICV does not verify, in which case the buffer contents must not be used.
     fn open(
         &self,
         nonce: &[u8; 12],
@@ -26,14 +26,14 @@ pub trait PacketAead: Send + Sync {
     ) -> Result<(), AuthenticationFailed>;
 }
 
-/// Tells keys apart without being one: a one-way function of algorithm, key and salt.
+/// Non-secret identifier of a key: a one-way function of algorithm, key and salt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyFingerprint(pub [u8; 16]);
 
 pub trait AeadProvider {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead>;
 
-    /// The key's fingerprint; the same for the same key for as long as the process lives, and for
-    /// different keys different but with negligible probability.
+    /// Returns the key's fingerprint. Fingerprints are stable for the lifetime of the process and
+    /// collide only with negligible probability.
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint;
 }

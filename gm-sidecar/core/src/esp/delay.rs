@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-/// Octets of the header.
+/// Length of the pseudotime header in bytes.
 pub const LENGTH: usize = 12;
 /// Private IP-D3P type: group pseudotime in milliseconds.
 const TYPE: u8 = 129;
 
-/// The header's octets.
+/// Encodes the pseudotime header.
 #[inline]
 pub fn write(next_header: u8, milliseconds: u64) -> [u8; LENGTH] {
     let t = milliseconds.to_be_bytes();
@@ -31,7 +31,8 @@ pub fn write(next_header: u8, milliseconds: u64) -> [u8; LENGTH] {
     ]
 }
 
-/// Next header and pseudotime; `None` when it is not such a header.
+/// Parses a pseudotime header into its Next Header value and timestamp. Returns `None` if the type
+/// or length is wrong.
 #[inline]
 pub fn read(octets: &[u8; LENGTH]) -> Option<(u8, u64)> {
     let [next_header, TYPE, 0, length, t @ ..] = octets else {
@@ -40,8 +41,8 @@ pub fn read(octets: &[u8; LENGTH]) -> Option<(u8, u64)> {
     (usize::from(*length) == LENGTH).then_some((*next_header, u64::from_be_bytes(*t)))
 }
 
-/// Whether a packet sent at `sent` may be accepted at `now`: no more than `window` apart, in
-/// either direction, both ends included. Too old and too new are the same answer.
+/// Returns whether the pseudotimes `sent` and `now` differ by at most `window`, in either
+/// direction.
 #[inline]
 pub fn inside_window(sent: u64, now: u64, window: Duration) -> bool {
     u128::from(sent.abs_diff(now)) <= window.as_millis()

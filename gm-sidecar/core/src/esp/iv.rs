@@ -2,14 +2,14 @@
 
 use crate::esp::SenderId;
 
-/// How the 64 bits of the IV are shared.
+/// The split of the 64-bit IV into Sender-ID and counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IvFormat {
     sender_id_bits: u32,
 }
 
 impl IvFormat {
-    /// A format with Sender-IDs of 1 to 32 bits; `None` for any other number.
+    /// Creates an IV format. Returns `None` unless `sender_id_bits` is between 1 and 32.
     pub const fn new(sender_id_bits: u8) -> Option<Self> {
         if sender_id_bits >= 1 && sender_id_bits <= 32 {
             Some(Self {
@@ -20,12 +20,12 @@ impl IvFormat {
         }
     }
 
-    /// Whether the Sender-ID fits its field.
+    /// Returns whether `sender` fits in the Sender-ID field.
     pub const fn fits(self, sender: SenderId) -> bool {
         (sender.0 as u64) < 1 << self.sender_id_bits
     }
 
-    /// Bits of the counter.
+    /// Returns the width of the counter in bits.
     pub const fn counter_bits(self) -> u32 {
         64 - self.sender_id_bits
     }
@@ -34,13 +34,13 @@ impl IvFormat {
         u64::MAX >> self.sender_id_bits
     }
 
-    /// The IV of a sender's packet.
+    /// Encodes a Sender-ID and a counter as an IV.
     #[inline]
     pub const fn write(self, sender: SenderId, counter: u64) -> [u8; 8] {
         ((sender.0 as u64) << self.counter_bits() | counter & self.last_counter()).to_be_bytes()
     }
 
-    /// Sender and counter of an IV.
+    /// Splits an IV into Sender-ID and counter.
     #[inline]
     pub const fn read(self, iv: [u8; 8]) -> (SenderId, u64) {
         let iv = u64::from_be_bytes(iv);

@@ -4,7 +4,8 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// AEAD of an SA; all have a 16-octet ICV, an explicit 8-octet IV and a 4-octet salt.
+/// The AEAD algorithm of an SA. All algorithms use a 16-byte ICV, an explicit 8-byte IV and a
+/// 4-byte salt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Algorithm {
     /// AES-GCM with a 128-bit key (RFC 4106).
@@ -16,7 +17,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// Octets of the key, without the salt.
+    /// Returns the key length in bytes, excluding the salt.
     pub const fn key_length(self) -> usize {
         match self {
             Self::Aes128Gcm => 16,
@@ -24,7 +25,8 @@ impl Algorithm {
         }
     }
 
-    /// Octets of the keying material: key, then salt (RFC 4106 §8.1, RFC 7634 §2).
+    /// Returns the length in bytes of the keying material: the key followed by the salt
+    /// (RFC 4106 §8.1, RFC 7634 §2).
     pub const fn keying_material_length(self) -> usize {
         self.key_length() + SALT
     }
@@ -32,28 +34,31 @@ impl Algorithm {
 
 const SALT: usize = 4;
 
-/// Why keying material was refused.
+/// Error for keying material of the wrong length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("keying material for {algorithm:?} has {found} octets, {expected} expected")]
 pub struct KeyMaterialError {
     pub algorithm: Algorithm,
-    /// Octets needed.
+    /// Expected length in bytes.
     pub expected: usize,
-    /// Octets given.
+    /// Actual length in bytes.
     pub found: usize,
 }
 
-/// How the packets under one key are numbered.
+/// The ESP sequence numbering scheme of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Numbers {
-    /// Each Sender-ID counts for itself, in its IVs; sequence numbers mean nothing (RFC 9838 §2.6).
+    /// Each Sender-ID has its own counter in the IV. ESP sequence numbers are ignored
+    /// (RFC 9838 §2.6).
     #[default]
     PerSender,
-    /// There is a single sender, and its sequence numbers count up whatever its Sender-ID is (RFC 4303 §3.3.3).
+    /// The SA has a single sender, whose sequence numbers keep increasing even if its Sender-ID
+    /// changes (RFC 4303 §3.3.3).
     Sequential,
 }
 
-/// Key and salt of one SA, and how its packets are numbered; wiped when dropped, never shown.
+/// Key, salt and sequence numbering scheme of an SA. Key and salt are zeroized on drop and omitted
+/// from `Debug` output.
 pub struct KeyMaterial {
     algorithm: Algorithm,
     octets: Zeroizing<[u8; 36]>,
@@ -61,8 +66,8 @@ pub struct KeyMaterial {
 }
 
 impl KeyMaterial {
-    /// Takes the keying material of an SA: the key followed by the 4 octets of salt.
-    /// Fails when the length is not that of the algorithm.
+    /// Copies the keying material of an SA: the key followed by the 4-byte salt. Fails if the
+    /// length is wrong for `algorithm`.
     pub fn new(algorithm: Algorithm, material: &[u8]) -> Result<Self, KeyMaterialError> {
         let expected = algorithm.keying_material_length();
         if material.len() != expected {
@@ -81,12 +86,12 @@ impl KeyMaterial {
         })
     }
 
-    /// The same with packets that are numbered in another way.
+    /// Sets the sequence numbering scheme.
     pub fn numbered(self, numbers: Numbers) -> Self {
         Self { numbers, ..self }
     }
 
-    /// How packets are numbered.
+    /// Returns the sequence numbering scheme.
     pub fn numbers(&self) -> Numbers {
         self.numbers
     }
@@ -99,7 +104,7 @@ impl KeyMaterial {
         &self.octets[..self.algorithm.key_length()]
     }
 
-    /// The salt: first 4 octets of the nonce.
+    /// Returns the salt, which forms the first 4 bytes of the nonce.
     pub fn salt(&self) -> [u8; 4] {
         let mut salt = [0; SALT];
         salt.copy_from_slice(&self.octets[self.algorithm.key_length()..][..SALT]);

@@ -1,25 +1,24 @@
-//! Where things lie in an ESP packet, and how much longer than its inner packet it is.
+//! Field offsets and size overhead of ESP packets.
 
 use super::{aead::ICV, delay};
 use crate::esp::Encapsulation;
 use crate::ip::Family;
 use crate::ip::protocol;
 
-/// SPI, sequence number and IV.
+/// Combined length of SPI, sequence number and IV.
 pub const HEADER: usize = 16;
-/// Pad length and next header.
+/// Combined length of the Pad Length and Next Header fields.
 const TRAILER: usize = 2;
-/// Octets of a UDP header.
 const UDP: usize = 8;
 
-/// The shape of an SA's packets.
+/// The ESP packet layout of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     /// Whether a pseudotime header comes before the inner packet.
     pub delay_header: bool,
 }
 
-/// The ESP next header for an inner packet of this version.
+/// Returns the ESP Next Header value for the inner packet's IP version.
 pub const fn next_header(inner: Family) -> u8 {
     match inner {
         Family::V4 => protocol::IPV4,
@@ -28,7 +27,7 @@ pub const fn next_header(inner: Family) -> u8 {
 }
 
 impl Layout {
-    /// Where the inner packet starts.
+    /// Returns the offset of the inner packet within the ESP packet.
     #[inline]
     pub const fn inner_offset(self) -> usize {
         if self.delay_header {
@@ -38,20 +37,21 @@ impl Layout {
         }
     }
 
-    /// Octets of padding: payload, padding and trailer fill whole words (RFC 4303 §2.4).
+    /// Returns the padding length that aligns payload, padding and trailer to 4 bytes
+    /// (RFC 4303 §2.4).
     #[inline]
     pub const fn padding(self, inner: usize) -> usize {
-        // The pseudotime header is three whole words.
+        // The 12-byte pseudotime header does not affect alignment.
         (4 - (inner + TRAILER) % 4) % 4
     }
 
-    /// Octets of the ESP packet around an inner packet of `inner` octets.
+    /// Returns the ESP packet length for an inner packet of `inner` bytes.
     #[inline]
     pub const fn sealed_length(self, inner: usize) -> usize {
         self.inner_offset() + inner + self.padding(inner) + TRAILER + ICV
     }
 
-    /// Octets of the largest inner packet whose outer packet has no more than `outer` octets.
+    /// Returns the maximum inner packet length for an outer packet of at most `outer` bytes.
     pub const fn largest_inner(
         self,
         outer: usize,
@@ -66,7 +66,7 @@ impl Layout {
             Encapsulation::Raw => 0,
         };
         let text = outer.saturating_sub(around + self.inner_offset() + ICV);
-        // Text is whole words, the last two octets of it the trailer.
+        // The ciphertext is a multiple of 4 bytes and includes the 2-byte trailer.
         (text / 4 * 4).saturating_sub(TRAILER)
     }
 }

@@ -18,7 +18,7 @@ pub use layout::Layout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Encapsulation {
-    /// In UDP to port 4500 (RFC 3948), outer addresses those of the inner packet.
+    /// ESP in UDP to port 4500 (RFC 3948). The outer addresses are copied from the inner packet.
     #[default]
     Udp,
     /// IP protocol 50.

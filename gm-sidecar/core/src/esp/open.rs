@@ -1,4 +1,4 @@
-//! Opening one packet in place.
+//! In-place authentication and decryption of an ESP packet.
 
 use std::ops::Range;
 
@@ -10,18 +10,18 @@ use crate::esp::Spi;
 use crate::ip::Family;
 use crate::ip::protocol;
 
-/// The part of an ESP packet that is readable before it is opened.
+/// The unencrypted header of an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Envelope {
     pub spi: Spi,
-    /// SPI and sequence number, as authenticated.
+    /// Additional authenticated data: SPI and sequence number.
     pub associated: [u8; 8],
     pub iv: [u8; 8],
 }
 
 impl Envelope {
-    /// Reads the head of `packet`; `None` when it is too short to hold anything, or is not whole
-    /// words.
+    /// Parses the ESP header. Returns `None` if `packet` is too short or its length is not a
+    /// multiple of 4.
     #[inline]
     pub fn parse(packet: &[u8]) -> Option<Self> {
         const SMALLEST: usize = HEADER + 4 + ICV;
@@ -45,15 +45,16 @@ impl Envelope {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened {
-    /// Where in the ESP packet the inner packet (perhaps followed by TFC padding) lies.
+    /// Byte range of the inner packet within the ESP packet, including any TFC padding.
     pub inner: Range<usize>,
-    /// The pseudotime it carries.
+    /// The packet's pseudotime stamp, if present.
     pub pseudotime: Option<u64>,
 }
 
-/// Authenticates and decrypts `packet` in place and takes its trailer and pseudotime header off.
-/// Errors: The reason to drop it. Only packets that passed the ICV get any other reason than
-/// [`DropReason::AuthenticationFailed`].
+/// Authenticates and decrypts `packet` in place, and strips its trailer and pseudotime header.
+///
+/// Returns the drop reason on failure. The contents are checked only after the ICV, so a forged
+/// packet always yields [`DropReason::AuthenticationFailed`].
 #[inline]
 pub fn open(
     aead: &dyn PacketAead,

@@ -1,4 +1,4 @@
-//! Sealing one packet in place.
+//! In-place encryption of an ESP packet.
 
 use super::aead::{ICV, PacketAead};
 use super::delay;
@@ -8,13 +8,13 @@ use crate::esp::{SenderId, Spi};
 use crate::ip::Family;
 use crate::ip::protocol;
 
-/// What is the same for all packets of a burst.
+/// Sealing parameters shared by all packets of a burst.
 #[derive(Debug, Clone, Copy)]
 pub struct Sealer {
     pub spi: Spi,
-    /// First four octets of the nonce.
+    /// First four bytes of the nonce.
     pub salt: [u8; 4],
-    /// Shape of the IV.
+    /// The split of the IV into Sender-ID and counter.
     pub iv: IvFormat,
     pub sender: SenderId,
     /// IP version of the inner packets.
@@ -24,19 +24,20 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// The shape of the packets.
+    /// Returns the ESP packet layout.
     pub const fn layout(&self) -> Layout {
         Layout {
             delay_header: self.pseudotime.is_some(),
         }
     }
 
-    /// Seals the `inner` octets that stand at [`Layout::inner_offset`] of `packet`, which has
-    /// exactly [`Layout::sealed_length`] octets. `counter` is never used twice with this key and
-    /// Sender-ID; its low half is the sequence number.
+    /// Seals the inner packet of `inner` bytes located at [`Layout::inner_offset`] in `packet`.
+    ///
+    /// `counter` must never be reused with this key and Sender-ID. Its low 32 bits become the
+    /// sequence number.
     ///
     /// # Panics
-    /// When `packet` has another length.
+    /// Panics unless `packet` is exactly [`Layout::sealed_length`] bytes long.
     #[inline]
     pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner: usize, packet: &mut [u8]) {
         let layout = self.layout();
@@ -62,7 +63,7 @@ impl Sealer {
         }
         let padding = layout.padding(inner);
         let end = text.len();
-        // Padding counts up from 1 (RFC 4303 §2.4); there are at most three octets of it.
+        // The padding is at most three bytes and counts up from 1 (RFC 4303 §2.4).
         text[end - 2 - padding..end - 2].copy_from_slice(&[1, 2, 3][..padding]);
         text[end - 2] = padding as u8;
         text[end - 1] = next;

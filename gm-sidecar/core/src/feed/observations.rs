@@ -1,4 +1,4 @@
-//! Turns the flows that the kernel has recorded and the answers to probes into a [`Report`].
+//! Builds a [`Report`] from the flows recorded by the kernel and from probe responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use crds::feed::{Flow, Problem, Report};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
-/// An unencrypted packet between members that should encrypt is a problem for this many seconds.
+/// Number of seconds for which an unencrypted packet between members that should encrypt is
+/// reported as a problem.
 const UNENCRYPTED_SECONDS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
@@ -20,7 +21,7 @@ pub struct Probes {
 #[derive(Debug, Default)]
 struct Peer {
     has_answered: bool,
-    /// The probes since the last answer, including the one of the current round.
+    /// Number of probes sent since the last response, including the current round's.
     outstanding: u32,
 }
 
@@ -35,7 +36,7 @@ impl Probes {
         self.rounds = self.rounds.saturating_add(1);
     }
 
-    /// Counts the rounds from zero if the pod's step has changed.
+    /// Sets the pod's migration step. Resets the round count if the step changed.
     pub fn set_step(&mut self, step: MigrationStep) {
         if std::mem::replace(&mut self.step, step) != step {
             self.rounds = 0;
@@ -48,7 +49,7 @@ impl Probes {
         }
     }
 
-    /// Adds the results to a report.
+    /// Adds the probe results to `report`.
     pub fn add_to(&self, report: &mut Report) {
         report.probe_rounds = self.rounds;
         for (address, peer) in &self.peers {
@@ -62,14 +63,17 @@ impl Probes {
     }
 }
 
-/// Adds those of the `recorded` flows to a report that are still unencrypted. Each has the seconds since its last packet.
-/// `step_with` returns the step that the pod uses with an address, or `None` for an outsider.
+/// Adds the `recorded` flows that are still unencrypted to `report`.
+///
+/// Each flow is paired with its idle time in seconds. `step_with` returns the migration step that
+/// the pod uses with an address, or `None` for an outsider.
 pub fn add_flows(
     report: &mut Report,
     mut recorded: Vec<(Flow, u32)>,
     step_with: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
-    // The kernel has a flow more than once if its reason has changed.
+    // The kernel records a flow again when its exposure reason changes. Keep only the most recent
+    // entry.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));

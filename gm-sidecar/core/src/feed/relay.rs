@@ -1,27 +1,28 @@
-//! Passes the operator's stream of one group on to the members of a node.
+//! Forwards the operator's feed for one group to the members on a node.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crds::feed::{Join, Line, Publisher, Report, Request, Response, Update, encode};
 
-/// A message that a [`Relay`] wants to send.
+/// An outgoing message of a [`Relay`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
-    /// To the member with this ID.
+    /// A message for the member with this subscriber ID.
     Member(u64, Line),
-    /// To the operator. The caller drops it while there is no connection.
+    /// A request for the operator. The caller drops it while disconnected.
     Operator(Request),
 }
 
-/// The relay of one group. It acknowledges a message once all of its members have.
+/// The feed relay of one group. It acknowledges an operator message once all of its members have
+/// acknowledged it.
 #[derive(Debug, Default)]
 pub struct Relay {
     publisher: Publisher,
     /// The pods that have joined, by subscriber.
     pods: BTreeMap<u64, Join>,
-    /// The local numbers of the operator's messages that are not acknowledged yet.
+    /// Local sequence numbers of the operator messages that are not yet acknowledged.
     unacknowledged: VecDeque<u64>,
-    /// The number of the last message at the previous heartbeat.
+    /// The latest sequence number at the time of the previous heartbeat.
     heartbeat: u64,
     outputs: Vec<Output>,
 }
@@ -43,7 +44,7 @@ impl Relay {
         self.acknowledge();
     }
 
-    /// Handles a message of a member.
+    /// Handles a request from a member.
     pub fn handle_request(&mut self, id: u64, request: Request) {
         match request {
             Request::Ack => {
@@ -65,14 +66,15 @@ impl Relay {
         }
     }
 
-    /// Starts over on a new connection to the operator.
+    /// Handles a new connection to the operator: discards pending acknowledgements and resends all
+    /// joins.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);
         self.outputs.extend(joins.map(Output::Operator));
     }
 
-    /// Handles a message of the operator.
+    /// Handles a message from the operator.
     pub fn handle_response(&mut self, response: Response) {
         let line = match response {
             Response::Snapshot(items) => Some(self.publisher.reset(items)),
@@ -95,7 +97,8 @@ impl Relay {
         }
     }
 
-    /// Keeps the members' streams open if the operator has sent nothing since the previous call.
+    /// Sends the members an empty update as a keepalive if the operator has sent nothing since the
+    /// previous call.
     pub fn heartbeat(&mut self) {
         if self.heartbeat == self.publisher.sequence()
             && let Some(line) = self.publisher.update(Update::default())

@@ -1,10 +1,13 @@
-//! A member's copy of the feed of one group, and the rules that keep the roster safe.
+//! A member's copy of one group's feed. These rules keep the roster safe:
 //!
-//! 1. A new pod knows the older ones: it starts only after it has applied the feed up to its own entry.
-//! 2. The older ones know the new pod: the operator waits for their acknowledgements, and names those that are behind. The pod
-//!    sends each of these a hello, and repeats it until they have caught up.
-//! 3. An authentic packet adds its source to the roster for [`LEARNED_TIMEOUT`]. A hello is such a packet. The kernel does this.
-//! 4. Silence never removes an address. A snapshot does so only after a delay, because a new leader may not know every pod yet.
+//! 1. A new pod knows all existing pods, because it starts only after applying the feed up to its
+//!    own entry.
+//! 2. Existing pods know the new pod. The operator waits for their acknowledgements and lists the
+//!    members that lag behind. The new pod sends hellos to these members until they catch up.
+//! 3. The kernel adds the source of any authenticated packet, such as a hello, to the roster for
+//!    [`LEARNED_TIMEOUT`].
+//! 4. A feed outage never removes an address. A snapshot removes addresses only after a grace
+//!    period, because a new leader may not know every pod yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,28 +16,32 @@ use std::time::{Duration, Instant};
 use crds::feed::{Items, Response};
 use crds::v1alpha1::MigrationStep;
 
-/// The UDP port of hellos and probes. Hellos are empty, and the receiver drops them after it has learned their source.
+/// The UDP port of hellos and probes. Hellos are empty, and the receiver drops them after it has
+/// learned their source.
 pub const HELLO_PORT: u16 = 10_849;
 
-/// How long a member treats the source of an authentic packet as a member, although its roster lacks the address.
+/// How long the source of an authenticated packet is treated as a member although it is not on the
+/// roster.
 pub const LEARNED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A new pod sends this many rounds of hellos before it starts.
+/// Number of hello rounds that a new pod sends before it starts.
 const FIRST_ROUNDS: u8 = 3;
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval of later rounds. Several may be lost within [`LEARNED_TIMEOUT`].
+/// Interval between hellos after the initial rounds. Short enough to tolerate several lost hellos
+/// within [`LEARNED_TIMEOUT`].
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long an address stays on the roster after a snapshot lacked it.
+/// How long an address that is missing from a snapshot stays on the roster.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 
-/// The state of one group.
+/// A member's copy of one group's feed state.
 #[derive(Debug, Default)]
 pub struct Replica {
     items: Option<Items>,
-    /// Addresses that a snapshot lacked, and when they expire.
+    /// Addresses missing from a snapshot, with the end of their grace period.
     retained: BTreeMap<IpAddr, Instant>,
-    /// The pod's own addresses with their last step. A running pod has a member shortly before and after it is on the roster.
+    /// The pod's own addresses with their last known migration step. Needed because the member runs
+    /// briefly before and after the roster lists the pod.
     own: BTreeMap<IpAddr, MigrationStep>,
     /// The members that may not know this pod. `None` until the operator has admitted it.
     behind: Option<Vec<IpAddr>>,
@@ -49,9 +56,10 @@ pub struct Changes {
     pub everything: bool,
     /// Addresses that joined or left the roster.
     pub members: BTreeSet<IpAddr>,
-    /// Keys of ports.
+    /// Keys of the Service ports that changed.
     pub ports: BTreeSet<String>,
-    /// Whether the nodes, the Service networks or the passed addresses changed.
+    /// Whether the node addresses, the Service networks or the addresses in `Items::passed`
+    /// changed.
     pub addresses: bool,
 }
 
@@ -65,7 +73,8 @@ impl Changes {
 }
 
 impl Replica {
-    /// Returns the replica of a pod with these addresses, which is at `step` until the roster lists it.
+    /// Creates the replica for a pod with `addresses`. The pod uses the migration step `step` until
+    /// the roster lists it.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
         Self {
             own: addresses.iter().map(|it| (*it, step)).collect(),
@@ -73,7 +82,8 @@ impl Replica {
         }
     }
 
-    /// Applies a message. If it returns changes, the caller writes them to the kernel and then acknowledges the message.
+    /// Applies a message. If it returns changes, the caller writes them to the kernel and then
+    /// acknowledges the message.
     pub fn handle(&mut self, response: Response, now: Instant) -> Option<Changes> {
         let changes = self.apply(response, now)?;
         let items = self.items.as_ref()?;
@@ -139,7 +149,7 @@ impl Replica {
             || self.retained.contains_key(&address)
     }
 
-    /// Returns the step of a member, or of the pod itself.
+    /// Returns the migration step of a member, or of the pod itself.
     fn step(&self, address: IpAddr) -> Option<MigrationStep> {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
@@ -149,7 +159,8 @@ impl Replica {
         })
     }
 
-    /// Returns the addresses whose step is lower than `Bidirectional`. A member of several groups has its highest step.
+    /// Returns the addresses whose migration step is lower than `Bidirectional`. For a member of
+    /// several groups, the highest step applies.
     pub fn steps(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
@@ -167,7 +178,8 @@ impl Replica {
             .collect()
     }
 
-    /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has been sent hellos.
+    /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has
+    /// been sent hellos.
     pub fn is_admitted(&self) -> bool {
         self.rounds >= FIRST_ROUNDS
     }
@@ -177,7 +189,7 @@ impl Replica {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Removes the addresses whose delay is over.
+    /// Removes the addresses whose snapshot grace period has ended.
     pub fn expire(&mut self, now: Instant) -> Changes {
         let expired = self.retained.extract_if(.., |_, until| *until <= now);
         Changes {

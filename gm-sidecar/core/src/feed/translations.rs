@@ -1,4 +1,4 @@
-//! Selects the endpoints to which a pod translates each address of a Service.
+//! Selects the endpoints to which a pod DNATs each Service address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -9,30 +9,32 @@ use crds::services::{EndpointState, ServiceProtocol};
 
 use crate::ip::Family;
 
-/// The destination of a packet that is translated.
+/// A Service address, protocol and port that the pod DNATs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
     pub family: Family,
-    /// `None` stands for the addresses of all nodes.
+    /// The Service address, or `None` for any node address (NodePort).
     pub address: Option<IpAddr>,
     pub protocol: ServiceProtocol,
     pub port: u16,
 }
 
-/// A change of one target. An empty list refuses connections, and `None` leaves them to the node.
+/// A change to the endpoints of one target. An empty endpoint list rejects connections, and `None`
+/// leaves the DNAT to the node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change {
     pub target: Target,
     pub before: Option<Vec<SocketAddr>>,
     pub after: Option<Vec<SocketAddr>>,
-    /// If set, UDP flows to the target that lead to none of these endpoints must be translated again.
+    /// If set, the endpoints that existing UDP flows may keep. Flows to any other endpoint must be
+    /// translated again.
     pub keep_flows: Option<BTreeSet<SocketAddr>>,
 }
 
-/// The current translations of a pod.
+/// A pod's current Service DNAT table.
 #[derive(Debug, Default)]
 pub struct Translations {
-    /// Distinguishes this pod from others when it selects an endpoint for session affinity.
+    /// Per-pod hash seed for selecting the session affinity endpoint.
     seed: String,
     entries: BTreeMap<Target, Entry>,
 }
@@ -41,7 +43,8 @@ pub struct Translations {
 struct Entry {
     /// The key of the port that the target belongs to.
     port: String,
-    /// The endpoints for new connections. Each keeps its index if possible, because the kernel looks it up by that.
+    /// The endpoints for new connections. Indices are kept stable where possible, because the
+    /// kernel looks endpoints up by index.
     slots: Vec<SocketAddr>,
     /// The endpoints that existing flows may keep. Empty for protocols other than UDP.
     serving: BTreeSet<SocketAddr>,
@@ -79,8 +82,10 @@ impl Translations {
         Some(&find(Some(address.ip())).or_else(node_port)?.slots)
     }
 
-    /// Follows the ports of `sources`, and selects endpoints again for the keys that `has_changed`. If several ports have the
-    /// same target, the first one gets it.
+    /// Syncs the table with the Service ports in `sources` and returns the changes.
+    ///
+    /// Reselects endpoints for the port keys for which `has_changed` returns true. If several ports
+    /// have the same target, the first port wins.
     pub fn update(
         &mut self,
         sources: &[&Items],
@@ -136,7 +141,8 @@ impl Translations {
         changes
     }
 
-    /// Returns the endpoint for session affinity: the current one while it is eligible, else one by rendezvous hashing.
+    /// Returns the session affinity endpoint. Keeps the current endpoint while it is eligible, and
+    /// otherwise uses rendezvous hashing.
     fn preferred(
         &self,
         eligible: &BTreeSet<SocketAddr>,
@@ -179,8 +185,8 @@ fn targets<'a>(
     })
 }
 
-/// Returns the endpoints for new connections, and those that UDP flows may keep. Terminating endpoints get new connections only
-/// if no endpoint is ready.
+/// Returns the endpoints for new connections, and those that UDP flows may keep. Terminating
+/// endpoints get new connections only if no endpoint is ready.
 fn select(
     target: Target,
     port: &Port,
@@ -202,7 +208,7 @@ fn select(
     )
 }
 
-/// Orders `endpoints` so that as few as possible have another index than in `old`.
+/// Orders `endpoints` so that as many as possible keep their index from `old`.
 fn assign(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
     let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
         .map(|index| endpoints.take(old.get(index)?))

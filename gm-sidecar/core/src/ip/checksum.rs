@@ -1,14 +1,14 @@
 //! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 //!
-//! Sums are kept in the machine's own byte order: the one's complement sum does not care, and a
-//! result is stored with `to_ne_bytes`.
+//! Sums are kept in native byte order, because the one's complement sum is independent of byte
+//! order. Results are stored with `to_ne_bytes`.
 
-/// Adds up `octets` as 16-bit words, the last one padded with zero; not folded.
+/// Returns the unfolded sum of `bytes` as 16-bit words. An odd trailing byte is padded with zero.
 #[inline]
 pub fn sum(octets: &[u8]) -> u64 {
     let (blocks, rest) = octets.as_chunks::<64>();
-    // Sums of whole words, which wrap, and of their upper halves, which cannot. With checks for overflow this would not become
-    // vector instructions.
+    // Accumulate the 64-bit words (wrapping) and their upper halves (which cannot overflow)
+    // separately. Overflow checks would prevent auto-vectorization.
     let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
     for block in blocks {
         let (words, _) = block.as_chunks::<8>();
@@ -34,7 +34,7 @@ pub fn sum(octets: &[u8]) -> u64 {
     total
 }
 
-/// Folds a sum to 16 bits, in the machine's byte order.
+/// Folds a sum to 16 bits, in native byte order.
 #[inline]
 pub fn fold(sum: u64) -> u16 {
     let sum = (sum & 0xffff_ffff) + (sum >> 32);
@@ -44,10 +44,11 @@ pub fn fold(sum: u64) -> u16 {
     sum as u16
 }
 
-/// The sum of a pseudo-header: addresses as they stand in the header, protocol and length.
+/// Returns the pseudo-header sum. `addresses` holds the source and destination address as they
+/// appear in the IP header.
 #[inline]
 pub fn pseudo_header(addresses: &[u8], protocol: u8, length: usize) -> u64 {
-    // A length above 65 535 only occurs with IPv6 and is summed as its two words.
+    // Sum the length as two 16-bit words, because it can exceed 65,535.
     let length = length as u32;
     sum(addresses)
         + u64::from(u16::from(protocol).to_be())
@@ -55,13 +56,13 @@ pub fn pseudo_header(addresses: &[u8], protocol: u8, length: usize) -> u64 {
         + u64::from((length as u16).to_be())
 }
 
-/// The octets to store as checksum over everything summed into `sum`.
+/// Folds and complements `sum`, and returns the bytes for the checksum field.
 #[inline]
 pub fn finish(sum: u64) -> [u8; 2] {
     (!fold(sum)).to_ne_bytes()
 }
 
-/// Corrects the checksum at `checksum` for a 16-bit word that changed (RFC 1624 equation 3).
+/// Incrementally updates `checksum` after a 16-bit word has changed (RFC 1624 equation 3).
 #[inline]
 pub fn update(checksum: &mut [u8; 2], before: [u8; 2], after: [u8; 2]) {
     let sum = u64::from(!u16::from_ne_bytes(*checksum))
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// RFC 1071 §4.1 word by word, in network order.
+    /// Computes the checksum word by word in network byte order (RFC 1071 §4.1).
     fn naive(octets: &[u8]) -> u16 {
         let mut sum = 0u32;
         for pair in octets.chunks(2) {

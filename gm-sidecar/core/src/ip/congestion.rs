@@ -8,8 +8,8 @@ const CAPABLE_1: u8 = 0b01;
 const CAPABLE_0: u8 = 0b10;
 const EXPERIENCED: u8 = 0b11;
 
-/// The ECN field to forward, from that of the inner and of the outer header; `None` for the one
-/// combination that must be dropped (RFC 6040 §4.2 figure 4).
+/// Combines the inner and outer ECN fields on decapsulation. Returns `None` if the packet must be
+/// dropped (RFC 6040 §4.2 figure 4).
 #[inline]
 pub const fn combine(inner: u8, outer: u8) -> Option<u8> {
     match (inner & 0b11, outer & 0b11) {
@@ -21,8 +21,8 @@ pub const fn combine(inner: u8, outer: u8) -> Option<u8> {
     }
 }
 
-/// Sets the ECN field of a packet, keeping an IPv4 header checksum right. Anything shorter than
-/// its header is left alone.
+/// Sets a packet's ECN field and updates the IPv4 header checksum. Does nothing if the header is
+/// truncated.
 pub fn set(packet: &mut [u8], field: u8) {
     match packet.first().map(|first| first >> 4) {
         Some(4) => {

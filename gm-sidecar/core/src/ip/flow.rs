@@ -1,22 +1,22 @@
-//! The key by which policy and burst are chosen.
+//! The flow key used for policy lookup and for grouping packets into bursts.
 
 use super::header::{Fragment, Header};
 use crate::ip::Family;
 use std::net::IpAddr;
 
-/// What tells one flow from another. Addresses are 128-bit numbers; `family` keeps the two
-/// versions apart.
+/// The 5-tuple of a flow. Addresses are stored as 128-bit integers, and `family` distinguishes IPv4
+/// from IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
     pub source: u128,
     pub destination: u128,
-    /// Source and destination port, 0 where there are none.
+    /// Source and destination port, or 0 if the packet has no ports.
     pub ports: (u16, u16),
-    /// Whether `ports` are really in the packet.
+    /// Whether the packet contains ports.
     pub has_ports: bool,
-    /// Whether this is a fragment without its upper-layer header.
+    /// Whether this is a non-initial fragment, which has no upper-layer header.
     pub later_fragment: bool,
-    /// Protocol of the upper layer.
+    /// Upper-layer protocol number.
     pub protocol: u8,
     pub family: Family,
 }
@@ -29,7 +29,7 @@ pub fn number(address: IpAddr) -> u128 {
 }
 
 impl Flow {
-    /// The flow a packet with this header belongs to.
+    /// Returns the flow key of a packet.
     #[inline]
     pub fn of(header: &Header) -> Self {
         Self {
@@ -43,7 +43,7 @@ impl Flow {
         }
     }
 
-    /// A well-mixed number, the same for equal flows; for caches and spreading, not for security.
+    /// Returns a non-cryptographic hash of the flow, for caches and load distribution.
     #[inline]
     pub fn hash(&self) -> u64 {
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -1,22 +1,22 @@
-//! Cutting an IPv4 packet into fragments before it is sealed (RFC 791 §3.2).
+//! IPv4 fragmentation before encryption (RFC 791 §3.2).
 //!
-//! A fragment of the encrypted packet could reach another member than its first one; fragments of
-//! the inner packet are whole ESP packets each.
+//! Fragments of an encrypted packet could reach different members. Fragmenting the inner packet
+//! instead makes each fragment a complete ESP packet.
 
 use super::checksum;
 use super::header::{Header, IPV4_HEADER, Malformed};
 
 const MORE: u16 = 0x2000;
 const OFFSET: u16 = 0x1fff;
-/// Bit of an option's type: repeat it in every fragment.
+/// The "copied" flag of an IPv4 option type: the option is repeated in every fragment.
 const COPIED: u8 = 0x80;
 
-/// An IPv4 packet and how it is cut.
+/// An IPv4 packet split into fragments.
 #[derive(Debug)]
 pub struct Fragments<'a> {
     packet: &'a [u8],
     header_length: usize,
-    /// Header of the second and later fragments: only copied options.
+    /// Header for non-initial fragments. It contains only the options with the "copied" flag.
     later: [u8; 60],
     later_length: usize,
     first_payload: usize,
@@ -24,8 +24,8 @@ pub struct Fragments<'a> {
 }
 
 impl<'a> Fragments<'a> {
-    /// Looks at an IPv4 packet that may be fragmented, for packets of at most `largest` octets.
-    /// Fails when it is not such a packet, or `largest` leaves no room for payload.
+    /// Splits an IPv4 packet into fragments of at most `mtu` bytes. Fails if the packet is
+    /// malformed or has DF set, or if `mtu` leaves no space for payload.
     pub fn new(packet: &'a [u8], header: &Header, largest: usize) -> Result<Self, Malformed> {
         let length = header.header_length;
         if header.dont_fragment || !(IPV4_HEADER..=60).contains(&length) {
@@ -53,7 +53,7 @@ impl<'a> Fragments<'a> {
         })
     }
 
-    /// How many fragments there are; one for a packet that fits.
+    /// Returns the number of fragments, which is 1 if the packet fits the MTU.
     pub fn count(&self) -> usize {
         let payload = self.packet.len() - self.header_length;
         1 + payload
@@ -75,7 +75,7 @@ impl<'a> Fragments<'a> {
         start.min(end)..(start + size).min(end)
     }
 
-    /// Octets of fragment number `at`, counted from zero.
+    /// Returns the length in bytes of fragment `index` (zero-based).
     pub fn length(&self, at: usize) -> usize {
         self.payload(at).len()
             + if at == 0 {
@@ -85,10 +85,10 @@ impl<'a> Fragments<'a> {
             }
     }
 
-    /// Writes fragment number `at` into `out`, which has exactly [`Self::length`] octets.
+    /// Writes fragment `index` into `out`.
     ///
     /// # Panics
-    /// When `out` has another length.
+    /// Panics unless `out` is exactly [`Self::length`] bytes long.
     pub fn write(&self, at: usize, out: &mut [u8]) {
         assert_eq!(
             out.len(),
@@ -106,7 +106,8 @@ impl<'a> Fragments<'a> {
         head.copy_from_slice(header);
         payload.copy_from_slice(&self.packet[place.clone()]);
         head[2..4].copy_from_slice(&length.to_be_bytes());
-        // A fragment may itself be fragmented: offsets add up, and its last piece keeps MF.
+        // The input may itself be a fragment, so add its offset and preserve its MF flag in the
+        // last piece.
         let said = u16::from_be_bytes([self.packet[6], self.packet[7]]);
         let offset = (said & OFFSET) + ((place.start - self.header_length) / 8) as u16;
         let more = if place.end < self.packet.len() {
@@ -121,7 +122,8 @@ impl<'a> Fragments<'a> {
     }
 }
 
-/// Copies the options that go into every fragment, padded to whole words; says their length.
+/// Copies the options that belong in every fragment to `out`. Returns their length, padded to a
+/// multiple of 4.
 fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, Malformed> {
     let mut from = 0;
     let mut to = 0;
@@ -162,7 +164,7 @@ mod tests {
         packet
     }
 
-    /// Reassembles by offset, as RFC 791 §3.2 says, checking each fragment.
+    /// Validates and reassembles fragments (RFC 791 §3.2).
     fn reassemble(fragments: &[Vec<u8>], largest: usize) -> (Vec<u8>, u16, bool) {
         let mut payload = Vec::new();
         let mut first = None;
@@ -202,7 +204,8 @@ mod tests {
         fn fragments_reassemble_to_the_packet(
             payload in 1usize..5000, largest in 68usize..1600, offset in 0u16..2000, more: bool, options in 0usize..3
         ) {
-            // Not-copied record route; copied loose source route; both.
+            // The cases are no options, Record Route (not copied), and Loose Source Route (copied)
+            // plus Record Route.
             let options: &[u8] = [&[][..], &[7, 7, 4, 0, 0, 0, 0, 0], &[131, 7, 4, 10, 0, 0, 9, 1, 7, 3, 4, 0]][options];
             let flags = offset | if more { MORE } else { 0 };
             let packet = packet(options, flags, payload);

@@ -1,11 +1,11 @@
-//! What an IP header says, read once per packet.
+//! IP header parsing, done once per packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::protocol;
 use crate::ip::Family;
 
-/// The parts of an IPv4 or IPv6 header (with its extension headers) the packet path decides by.
+/// The fields of an IPv4 or IPv6 header, including extension headers, that the packet path uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub family: Family,
@@ -15,17 +15,17 @@ pub struct Header {
     pub traffic_class: u8,
     /// Time to live or hop limit.
     pub hop_limit: u8,
-    /// Protocol of the upper layer.
+    /// Upper-layer protocol number.
     pub protocol: u8,
-    /// Octets before the upper layer.
+    /// Offset of the upper-layer header in bytes.
     pub header_length: usize,
-    /// Octets of the whole packet, as the header says.
+    /// Packet length in bytes according to the IP header.
     pub total_length: usize,
-    /// Place of a fragment in its packet.
+    /// Whether the packet is unfragmented, a first fragment or a later fragment.
     pub fragment: Fragment,
     /// IPv4's don't-fragment flag; true for IPv6.
     pub dont_fragment: bool,
-    /// Source and destination port, where the protocol has them and the packet shows them.
+    /// Source and destination port, if present in the packet.
     pub ports: Option<(u16, u16)>,
 }
 
@@ -33,28 +33,27 @@ pub struct Header {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fragment {
     Whole,
-    /// The first fragment: upper-layer header is there.
+    /// The first fragment, which contains the upper-layer header.
     First,
-    /// A later one: it is not.
+    /// A non-initial fragment, which has no upper-layer header.
     Later,
 }
 
-/// The octets are not a packet that can be handled.
+/// Error for a malformed or unsupported IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a well-formed IP packet")]
 pub struct Malformed;
 
-/// Octets of an IPv4 header without options.
+/// Length of an IPv4 header without options.
 pub const IPV4_HEADER: usize = 20;
-/// Octets of an IPv6 header without extensions.
+/// Length of an IPv6 header without extension headers.
 pub const IPV6_HEADER: usize = 40;
-/// Extension headers followed before a packet is refused.
+/// Maximum number of IPv6 extension headers. Packets with more are rejected.
 const MAX_EXTENSIONS: usize = 8;
 
 impl Header {
-    /// Reads the header of `packet`, which may be longer than its header says (padding) but not
-    /// shorter.
-    /// Fails when lengths contradict each other or extension headers do not end.
+    /// Parses the IP header of `packet`. Trailing padding is allowed. Fails if the packet is
+    /// truncated, has inconsistent lengths, or has too many extension headers.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<Self, Malformed> {
         match packet.first().map(|first| first >> 4) {
@@ -64,13 +63,13 @@ impl Header {
         }
     }
 
-    /// Whether the destination is a multicast group.
+    /// Returns whether the destination is a multicast address.
     pub fn is_multicast(&self) -> bool {
         self.destination.is_multicast()
     }
 }
 
-/// The two octets at `at`, as a number in network order.
+/// Reads a big-endian `u16` at offset `at`.
 #[inline]
 pub(crate) fn word(packet: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
@@ -209,7 +208,7 @@ mod tests {
     fn ipv6_extension_headers_are_walked() {
         let mut packet = vec![0x6b, 0x80, 0, 0, 0, 8 + 8 + 8, 0, 64];
         packet.extend([0xfd; 32]);
-        packet.extend([44, 0, 0, 0, 0, 0, 0, 0]); // hop by hop, then fragment
+        packet.extend([44, 0, 0, 0, 0, 0, 0, 0]); // Hop-by-Hop, next header Fragment
         packet.extend([17, 0, 0, 1, 0, 0, 0, 9]); // first fragment of UDP
         packet.extend([0, 53, 0, 54, 0, 8, 0, 0]);
         let header = Header::parse(&packet).expect("well formed");

@@ -1,20 +1,24 @@
-//! Telling a sender that its packet is too large (RFC 1191 §4, RFC 8201, RFC 4443 §3.2).
+//! ICMP Fragmentation Needed and ICMPv6 Packet Too Big messages (RFC 1191 §4, RFC 8201,
+//! RFC 4443 §3.2).
 
 use super::checksum;
 use super::header::{Fragment, Header, IPV4_HEADER, IPV6_HEADER};
 use super::protocol;
 use crate::ip::Family;
 
-/// Octets of the largest answer: IPv6 promises the minimum MTU, IPv4 576 (RFC 1812 §4.3.2.3).
+/// Maximum length of an ICMP error: the IPv6 minimum MTU. IPv4 errors are limited to 576 bytes
+/// (RFC 1812 §4.3.2.3).
 pub const MAX_LENGTH: usize = 1280;
 const MAX_LENGTH_V4: usize = 576;
 const ICMP_HEADER: usize = 8;
 
-/// Builds the answer to `packet`, which carries at most `largest` octets; says its length. `None`
-/// when no answer may be sent (RFC 1122 §3.2.2, RFC 4443 §2.4): to ICMP errors, later fragments
-/// and multicast over IPv4.
+/// Writes an ICMP "packet too big" error for `packet` that reports `mtu`, and returns its length.
 ///
-/// The answer comes from the packet's destination: the path has no router of its own to name.
+/// Returns `None` for ICMP errors, non-initial fragments and IPv4 multicast, which must not trigger
+/// an error (RFC 1122 §3.2.2, RFC 4443 §2.4).
+///
+/// The error's source is the packet's destination, because the tunnel has no router address of its
+/// own.
 pub fn too_big(
     packet: &[u8],
     header: &Header,

@@ -1,10 +1,10 @@
-//! What a host tells the multicast routers of a link.
+//! Detection of multicast membership messages (IGMP and MLD).
 
 use super::header::Header;
 use super::protocol;
 use crate::ip::Family;
 
-/// Whether this packet is about who listens to which multicast group on the link (IGMP, RFC 9776; MLD, RFC 9777).
+/// Returns whether the packet is an IGMP (RFC 9776) or MLD (RFC 9777) message.
 pub fn is_membership_report(packet: &[u8], header: &Header) -> bool {
     const IGMP: u8 = 2;
     const QUERY_REPORT_DONE: [u8; 3] = [130, 131, 132];

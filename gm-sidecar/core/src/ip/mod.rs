@@ -1,6 +1,6 @@
-//! IP packets as the packet path needs to read and change them.
+//! Parsing and rewriting of IP packets for the packet path.
 //!
-//! Everything here works on borrowed octets, allocates nothing, and treats its input as hostile.
+//! All functions work on borrowed bytes, never allocate, and treat their input as untrusted.
 
 pub mod checksum;
 pub mod coalesce;
@@ -42,7 +42,7 @@ impl Family {
     }
 }
 
-/// IP protocol numbers the packet path knows by name.
+/// IP protocol numbers used by the packet path.
 pub mod protocol {
     /// ICMP for IPv4.
     pub const ICMP: u8 = 1;
@@ -58,10 +58,11 @@ pub mod protocol {
     pub const ESP: u8 = 50;
     /// ICMP for IPv6.
     pub const ICMPV6: u8 = 58;
-    /// No next header; in ESP a dummy packet.
+    /// No Next Header. In ESP, this value marks a dummy packet.
     pub const NO_NEXT_HEADER: u8 = 59;
     /// SCTP.
     pub const SCTP: u8 = 132;
-    /// Reserved for experiments (RFC 3692); carries IP-D3P in our ESP.
+    /// Reserved for experiments (RFC 3692). Used as the ESP Next Header value for the IP-D3P
+    /// header.
     pub const EXPERIMENT: u8 = 253;
 }

@@ -1,7 +1,7 @@
-//! Cutting a super-packet from the TUN into the packets it stands for.
+//! Software segmentation of GSO packets read from the TUN device.
 //!
-//! The caller lends room for one segment at a time, so a segment is written once, where it will
-//! be sealed.
+//! The caller provides a buffer for one segment at a time, so each segment is written once,
+//! directly to where it is sealed.
 
 use super::checksum;
 use super::header::{Fragment, Header, Malformed};
@@ -14,12 +14,10 @@ const UDP_HEADER: usize = 8;
 const TCP_FIN: u8 = 0x01;
 const TCP_PSH: u8 = 0x08;
 const TCP_CWR: u8 = 0x80;
-/// Place of the checksum in a TCP header.
 const TCP_CHECKSUM: usize = 16;
-/// Place of the checksum in a UDP header.
 const UDP_CHECKSUM: usize = 6;
 
-/// A super-packet and how it is cut.
+/// A GSO packet split into segments.
 #[derive(Debug, Clone, Copy)]
 pub struct Segments<'a> {
     packet: &'a [u8],
@@ -31,9 +29,9 @@ pub struct Segments<'a> {
 }
 
 impl<'a> Segments<'a> {
-    /// Looks at a super-packet. A `largest` inner packet smaller than the segments asked for makes
-    /// TCP segments smaller (TCP does not mind); UDP segments keep their size.
-    /// Fails when the headers do not fit the packet or each other.
+    /// Splits a GSO packet into segments. TCP segments are shrunk to fit the inner `mtu` if
+    /// necessary, while UDP segments keep their size. Fails if the headers are truncated or
+    /// inconsistent.
     pub fn new(
         packet: &'a [u8],
         header: &Header,
@@ -82,9 +80,10 @@ impl<'a> Segments<'a> {
         })
     }
 
-    /// Looks at a lone TCP segment that is larger than `largest`, to cut it as if it were a super-packet. `None` for
-    /// everything else, and where that would not go unnoticed: when its sender signed it (RFC 2385, RFC 5925), and when it is
-    /// damaged, which new checksums would hide.
+    /// Splits a non-GSO TCP segment that exceeds `mtu`, as if it were a GSO packet.
+    ///
+    /// Returns `None` for other protocols, fragments and signed segments (RFC 2385, RFC 5925). Also
+    /// returns `None` if the checksum is bad, because recomputing it would hide the corruption.
     pub fn of_lone_tcp(packet: &'a [u8], header: &Header, largest: usize) -> Option<Self> {
         if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
             return None;
@@ -110,22 +109,22 @@ impl<'a> Segments<'a> {
         (is_sound && !is_signed(options)).then_some(segments)
     }
 
-    /// How many segments there are; at least one.
+    /// Returns the number of segments, which is at least 1.
     pub fn count(&self) -> usize {
         (self.packet.len() - self.headers).div_ceil(self.payload_per_segment)
     }
 
-    /// Octets of segment number `at`, counted from zero.
+    /// Returns the length in bytes of segment `index` (zero-based).
     pub fn length(&self, at: usize) -> usize {
         let payload = self.packet.len() - self.headers;
         let before = (at * self.payload_per_segment).min(payload);
         self.headers + self.payload_per_segment.min(payload - before)
     }
 
-    /// Writes segment number `at` into `out`, which has exactly [`Self::length`] octets.
+    /// Writes segment `index` into `out`.
     ///
     /// # Panics
-    /// When `out` has another length.
+    /// Panics unless `out` is exactly [`Self::length`] bytes long.
     #[inline]
     pub fn write(&self, at: usize, out: &mut [u8]) {
         let length = self.length(at);
@@ -175,13 +174,14 @@ impl<'a> Segments<'a> {
                 + checksum::sum(payload),
         );
         if !self.tcp && sum == [0, 0] {
-            sum = [0xff, 0xff]; // RFC 768: zero means none
+            sum = [0xff, 0xff]; // Zero means "no checksum" (RFC 768).
         }
         transport[checksum_at..checksum_at + 2].copy_from_slice(&sum);
     }
 }
 
-/// Whether TCP options hold a signature over the segment, or cannot be read.
+/// Returns whether the TCP options include TCP-MD5 or TCP-AO. Also returns true for malformed
+/// options.
 fn is_signed(mut options: &[u8]) -> bool {
     const END: u8 = 0;
     const NOTHING: u8 = 1;
@@ -204,8 +204,8 @@ fn is_signed(mut options: &[u8]) -> bool {
     false
 }
 
-/// Completes the transport checksum of a lone packet the kernel left to its device.
-/// Fails when the places named lie outside the packet.
+/// Completes the offloaded transport checksum of a non-GSO packet. Fails if the offsets in the
+/// virtio header are out of bounds.
 pub fn complete_checksum(packet: &mut [u8], virtio: &VirtioHeader) -> Result<(), Malformed> {
     if !virtio.needs_checksum {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Clamping the maximum segment size a TCP connection announces, so that its segments fit.
+//! TCP MSS clamping, so that segments fit the MTU after encryption.
 
 use super::checksum;
 use super::header::{Fragment, Header};
@@ -11,16 +11,18 @@ const OPTION_NOTHING: u8 = 1;
 const OPTION_SEGMENT_SIZE: u8 = 2;
 /// TCP-AO (RFC 5925), whose MAC covers the other options.
 const OPTION_AUTHENTICATION: u8 = 29;
-/// Bytes of the timestamp option, which every segment of a bulk stream carries.
+/// Length of the TCP timestamp option, which every segment of a bulk flow carries.
 const TIMESTAMPS: u16 = 12;
-/// The payload of a full segment is rounded down to a multiple of this. Otherwise the kernel copies to an address a few bytes
-/// ahead of the source within a page, which takes fifteen times as long on AMD Zen 3.
+/// The payload of a full segment is rounded down to a multiple of this. Otherwise the kernel copies
+/// to an address a few bytes ahead of the source within a page, which takes fifteen times as long
+/// on AMD Zen 3.
 const PAYLOAD_STEP: u16 = 8;
-/// Smaller is never written: RFC 9293 requires hosts to take 536 octets of IPv4.
+/// Lower bound for the clamped MSS. RFC 9293 requires IPv4 hosts to accept 536 bytes.
 const FLOOR: u16 = 536;
 
-/// Lowers the MSS option of a SYN so that packets stay within `largest` bytes and full segments are fast to copy. Updates the
-/// checksum, which must be complete. Returns whether the packet changed.
+/// Lowers the MSS option of a SYN so that packets stay within `mtu` bytes and full segments are
+/// fast to copy. Updates the checksum, which must not be partial. Returns whether the packet
+/// changed.
 pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
     if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
         return false;
@@ -75,7 +77,8 @@ fn lower(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     }
     let after = limit.to_be_bytes();
     transport[at..at + 2].copy_from_slice(&after);
-    // A word at an odd place straddles two checksum words; swapping its octets accounts for it.
+    // A value at an odd offset straddles two checksum words. Swapping its bytes compensates for
+    // that.
     let (before, after) = if at.is_multiple_of(2) {
         (before, after)
     } else {
@@ -91,7 +94,7 @@ fn lower(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
 mod tests {
     use super::*;
 
-    /// An IPv4 SYN with the given options, its checksum complete.
+    /// Builds an IPv4 SYN with the given options and a valid checksum.
     fn syn(options: &[u8]) -> Vec<u8> {
         assert_eq!(options.len() % 4, 0);
         let mut packet = hex::decode("4500000000004000400600000a0000010a000002").expect("hex");
@@ -134,7 +137,7 @@ mod tests {
             clamped(&[2, 4, 0x05, 0xb4], 1420),
             (true, vec![2, 4, 0x05, 0x64])
         );
-        // At an odd place, behind a lone padding octet.
+        // A single NOP puts the MSS option at an odd offset.
         assert_eq!(
             clamped(&[1, 2, 4, 0x05, 0xb4, 1, 1, 0], 1420),
             (true, vec![1, 2, 4, 0x05, 0x64, 1, 1, 0])

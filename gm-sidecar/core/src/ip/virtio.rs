@@ -1,15 +1,15 @@
-//! The virtio-net header a TUN device puts before each packet (virtio 1.2 §5.1.6), in the
-//! machine's byte order.
+//! The virtio-net header that a TUN device prepends to each packet (virtio 1.2 §5.1.6), in native
+//! byte order.
 
-/// Octets of the header.
+/// Length of the virtio-net header in bytes.
 pub const LENGTH: usize = 10;
 
 /// Flag: the checksum at `checksum_start + checksum_offset` holds the pseudo-header's sum only.
 const NEEDS_CHECKSUM: u8 = 1;
-/// Bit in the segmentation type: the TCP burst carries congestion marks.
+/// The ECN flag in the GSO type field (`VIRTIO_NET_HDR_GSO_ECN`).
 const CONGESTION: u8 = 0x80;
 
-/// How a super-packet is to be cut.
+/// The GSO type of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segmentation {
     None,
@@ -17,27 +17,28 @@ pub enum Segmentation {
     TcpV4,
     /// TCP over IPv6.
     TcpV6,
-    /// UDP datagrams of equal size, over either version.
+    /// UDP datagrams of equal size, over IPv4 or IPv6.
     Udp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VirtioHeader {
-    /// Whether the transport checksum is to be completed.
+    /// Whether the transport checksum is partial and must be completed.
     pub needs_checksum: bool,
     pub segmentation: Segmentation,
-    /// Octets of headers of a super-packet (a hint; the packet's own headers decide).
+    /// Header length of a GSO packet in bytes. This is only a hint: the packet's own headers are
+    /// authoritative.
     pub header_length: u16,
-    /// Octets of payload per segment.
+    /// Payload bytes per segment.
     pub segment_size: u16,
-    /// Where the transport header starts.
+    /// Offset of the transport header.
     pub checksum_start: u16,
-    /// Where in it the checksum lies.
+    /// Offset of the checksum field within the transport header.
     pub checksum_offset: u16,
 }
 
 impl VirtioHeader {
-    /// Before a lone packet whose checksum is complete.
+    /// The header for a non-GSO packet with a complete checksum.
     pub const PLAIN: Self = Self {
         needs_checksum: false,
         segmentation: Segmentation::None,
@@ -47,7 +48,7 @@ impl VirtioHeader {
         checksum_offset: 0,
     };
 
-    /// Reads the header; `None` for a segmentation we never asked for.
+    /// Parses the header. Returns `None` for an unsupported GSO type.
     pub fn parse(octets: &[u8; LENGTH]) -> Option<Self> {
         let word = |at: usize| u16::from_ne_bytes([octets[at], octets[at + 1]]);
         Some(Self {
@@ -66,7 +67,7 @@ impl VirtioHeader {
         })
     }
 
-    /// The header's octets.
+    /// Serializes the header.
     pub fn write(&self) -> [u8; LENGTH] {
         let [h0, h1] = self.header_length.to_ne_bytes();
         let [s0, s1] = self.segment_size.to_ne_bytes();

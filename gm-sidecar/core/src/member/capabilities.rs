@@ -1,9 +1,10 @@
-//! What this member can do, for the key server's choice (SAg, RFC 9838 §2.3.3, §4.3).
+//! The algorithms that this member advertises to the key server (SAg, RFC 9838 §2.3.3, §4.3).
 
 use gikev2::crypto::SignatureAlgorithm;
 use gikev2::wire::{EncryptionId, KeyWrapId, Proposal, ProtocolId, SequenceNumbersId, Transform};
 
-/// The same for third-party key servers, with what ours never ask for.
+/// Returns the SAg proposals for third-party key servers. They add transforms that getvpn key
+/// servers never select.
 pub(super) fn for_third_parties() -> Vec<Proposal> {
     let mut proposals = proposals();
     for proposal in &mut proposals {
@@ -15,7 +16,8 @@ pub(super) fn for_third_parties() -> Vec<Proposal> {
     proposals
 }
 
-/// The proposals of the SAg payload. All have one number: there are no dependencies between them.
+/// Returns the proposals of the SAg payload. They share one proposal number because they are
+/// independent of each other.
 pub(super) fn proposals() -> Vec<Proposal> {
     let aes_256 = Transform::encryption(EncryptionId::AES_GCM_16, Some(256));
     let aes_128 = Transform::encryption(EncryptionId::AES_GCM_16, Some(128));

@@ -1,4 +1,4 @@
-//! What a membership tells its owner, for logs and metrics. No event carries key material.
+//! Events that a membership emits for logs and metrics. No event carries key material.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,46 +9,48 @@ use crate::esp::Spi;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RegistrationReason {
-    /// Nothing is held yet.
+    /// The member has not registered yet.
     First,
     Retry,
-    /// A TEK nears its end and no successor came.
+    /// A TEK is about to expire and no replacement has arrived.
     TrafficKeyExpiry,
-    /// The KEK nears its end and no successor came.
+    /// The KEK is about to expire and no replacement has arrived.
     RekeyKeyExpiry,
-    /// The key server put this member out of the group.
+    /// The key server excluded this member from the group.
     Excluded,
-    /// The group begins again, with other Sender-IDs or another kind of signature.
+    /// The group started a new epoch, with new Sender-IDs or a different signature algorithm.
     NewEpoch,
-    /// A key server does not know the registration, or knows that this member missed a rekey.
+    /// A key server has no record of the registration, or reports that this member missed a rekey.
     RegistrationLost,
-    /// This machine went on from a copy of itself.
+    /// This host was cloned or restored from a snapshot.
     Cloned,
-    /// This machine stood still: it may be a copy, and its pseudotime is behind.
+    /// This host was suspended, so it may be a clone and its pseudotime is behind.
     StoodStill,
-    /// Packets or rekeys of unknown SAs arrive: a rekey was missed.
+    /// Packets or rekeys arrive for unknown SAs, which indicates a missed rekey.
     UnknownSpi,
-    /// Most packets that arrive are outside of the time window: our pseudotime is wrong.
+    /// Most inbound packets are outside the time window, which indicates that the local pseudotime
+    /// is wrong.
     TimeSkew,
-    /// The IVs of our Sender-ID are nearly used up.
+    /// The IV counter of this member's Sender-ID is nearly exhausted.
     SenderIdExhausted,
-    /// We sealed nearly as much with a TEK as its policy allows.
+    /// A TEK has nearly reached its volume limit.
     TrafficKeyVolume,
-    /// A rekey brought something this member cannot use.
+    /// A rekey contained keys or policy that this member cannot use.
     UnusableRekey,
-    /// The IKE SA ended and there is no Rekey SA (RFC 9838 §2.3.3).
+    /// The IKE SA was closed and there is no Rekey SA (RFC 9838 §2.3.3).
     NoRekeySa,
-    /// Our own address is another than the one we registered with.
+    /// The local address has changed since registration.
     AddressChanged,
     Administrator,
-    /// New settings make the old registration void, or may end a wait for it.
+    /// New settings invalidate the registration, or may let a failing registration succeed.
     Reconfigured,
-    /// We have another certificate: membership ends with the one that proved it.
+    /// The certificate was renewed. A registration expires with the certificate that authenticated
+    /// it.
     CertificateRenewed,
 }
 
 impl RegistrationReason {
-    /// The stable word for logs, status and metrics.
+    /// Returns the stable label used in logs, status and metrics.
     pub const fn label(self) -> &'static str {
         match self {
             Self::First => "first",
@@ -74,26 +76,26 @@ impl RegistrationReason {
     }
 }
 
-/// Why the last attempt to register failed, as a closed list.
+/// The category of a registration failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
-    /// A key server cannot be reached, or does not answer.
+    /// The key server is unreachable or does not respond.
     KeyServerUnreachable,
-    /// Member or key server could not prove who it is to the other.
+    /// Authentication of the member or the key server failed.
     AuthenticationFailed,
-    /// The key server knows us and does not admit us to the group.
+    /// The member is authenticated but not authorized to join the group.
     NotAuthorized,
     UnknownGroup,
-    /// The key server cannot admit anybody at the moment.
+    /// The key server is temporarily unable to accept registrations.
     KeyServerNotReady,
     NoCommonAlgorithms,
     PolicyUnusable,
-    /// The key server said something that makes no sense.
+    /// The key server sent an invalid or unexpected message.
     ProtocolError,
 }
 
 impl FailureKind {
-    /// The stable word for status and Kubernetes conditions.
+    /// Returns the stable label used in status and Kubernetes conditions.
     pub const fn label(self) -> &'static str {
         match self {
             Self::KeyServerUnreachable => "KeyServerUnreachable",
@@ -108,7 +110,7 @@ impl FailureKind {
     }
 }
 
-/// Something happened in the membership of a group.
+/// An event in the membership of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberEvent {
     pub group_id: u32,
@@ -122,7 +124,7 @@ pub enum MemberEventKind {
         protocol: KeyProtocol,
         reason: RegistrationReason,
     },
-    /// A key server admitted us.
+    /// A key server accepted the registration.
     Registered {
         key_server: SocketAddr,
         identity: String,
@@ -131,38 +133,38 @@ pub enum MemberEventKind {
         /// Number of TEKs received.
         traffic_keys: usize,
     },
-    /// An attempt failed. What is held stays in force.
+    /// A registration attempt failed. The current keys and policy stay active.
     RegistrationFailed {
         key_server: SocketAddr,
         cause: String,
     },
-    /// A key server does not know the registration, or knows that this member missed a rekey.
+    /// A key server has no record of the registration, or reports that this member missed a rekey.
     RegistrationLost {
         key_server: SocketAddr,
     },
-    /// All key servers were tried in vain; the next round begins after the wait.
+    /// Registration failed with every key server. The next round starts after `wait`.
     Waiting {
         wait: Duration,
     },
-    /// A registration will be made.
+    /// A registration is scheduled to start after `delay`.
     RegistrationDue {
         reason: RegistrationReason,
         delay: Duration,
     },
     RekeyAccepted {
         message_id: u32,
-        /// SPIs of TEKs that are new or whose times changed.
+        /// SPIs of the TEKs that are new or have new activation or expiry times.
         traffic_keys: Vec<Spi>,
         /// Whether the KEK changed.
         new_rekey_sa: bool,
-        /// How old the message was when it arrived.
+        /// Age of the rekey message on arrival.
         age: Duration,
     },
-    /// An exact copy of the last rekey arrived.
+    /// A retransmission of the last rekey arrived.
     RekeyRepeated,
-    /// A rekey was refused; nothing changed.
+    /// A rekey was rejected without changing any state.
     RekeyRefused {
-        /// The closed label of the cause.
+        /// Stable label for the cause, from a fixed set.
         label: &'static str,
         cause: String,
     },
@@ -170,22 +172,24 @@ pub enum MemberEventKind {
     PolicyUnusable {
         cause: String,
     },
-    /// The policy of the KEK has attributes for private use, with these numbers. They concern rekeys only.
+    /// The KEK policy contains private-use attributes with these type numbers. They are ignored
+    /// because they affect only rekeys.
     AttributesIgnored {
         numbers: Vec<u16>,
     },
-    /// We sealed nearly as much with a TEK as its policy allows: a key server will be asked for its successor.
+    /// A TEK has nearly reached its volume limit. The member will request a replacement from a key
+    /// server.
     VolumeNearlyUsed {
         spi: Spi,
-        /// Inner octets sealed.
+        /// Number of inner bytes sealed.
         octets: u64,
-        /// Inner octets allowed; none when it is its packets that come to an end.
+        /// The limit in inner bytes, or `None` if the key is nearing its packet limit instead.
         limit: Option<u64>,
-        /// Whether we go over to the staged successor at once.
+        /// Whether the member switches to the staged next TEK immediately.
         ahead: bool,
     },
-    /// The last key that could be used for sending is gone: protected traffic is dropped.
+    /// The last key usable for sending has expired, so protected traffic is dropped.
     KeysExpired,
-    /// The key server confirmed that we left.
+    /// The key server confirmed that this member left the group.
     Left,
 }

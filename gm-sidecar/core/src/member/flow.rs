@@ -1,8 +1,7 @@
-//! What the control side asks of selectors beyond matching a packet: what two have in common, the mirrored flow, and a
-//! form for people.
+//! Selector operations for the control plane: intersection, mirroring and display.
 //!
-//! The types are the packet path's own ([`crate::spd`]), so a rule means the same in the kernel's firewall rules, in its
-//! routes and in the packet path.
+//! The types are shared with the packet path ([`crate::spd`]), so a rule means the same in the
+//! firewall, in the routes and in the packet path.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -13,7 +12,7 @@ use crate::spd::{AddressRange, Selector};
 pub const ANY_PORT: RangeInclusive<u16> = 0..=u16::MAX;
 
 impl Selector {
-    /// Every packet from `source` to `destination`.
+    /// Returns a selector that matches all packets from `source` to `destination`.
     pub fn between(source: AddressRange, destination: AddressRange) -> Self {
         Self {
             source,
@@ -24,12 +23,13 @@ impl Selector {
         }
     }
 
-    /// The family of both ranges.
+    /// Returns the selector's address family.
     pub fn family(&self) -> Family {
         Family::of(self.source.start())
     }
 
-    /// The packets that both selectors mean; `None` when there can be none.
+    /// Returns a selector for the packets that match both selectors, or `None` if they are
+    /// disjoint.
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let protocol = match (self.protocol, other.protocol) {
             (Some(one), Some(another)) if one != another => return None,
@@ -44,12 +44,12 @@ impl Selector {
         })
     }
 
-    /// Whether this selector means every packet that `other` means.
+    /// Returns whether this selector matches every packet that `other` matches.
     pub fn covers(&self, other: &Self) -> bool {
         self.intersection(other).as_ref() == Some(other)
     }
 
-    /// The flow of the answers: source and destination exchanged.
+    /// Returns the selector for the reverse direction, with source and destination swapped.
     pub fn mirrored(&self) -> Self {
         Self {
             source: self.destination,

@@ -1,7 +1,7 @@
-//! One member of several groups: its memberships, and what they amount to together.
+//! A member of one or more groups: its memberships and their merged policy.
 //!
-//! The merged list is the member's own bypass list, then the list of each group in the order in
-//! which the groups were named; the first entry that matches decides.
+//! The merged access list is the local bypass list followed by each group's list in configuration
+//! order. The first matching entry wins.
 
 use crds::member_config::FailureMode;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::data_plane::DataPlane;
 use crate::esp::Spi;
 use crate::spd::Selector;
 
-/// Octet of an IKE header that holds the exchange type (RFC 7296 §3.1).
+/// Offset of the Exchange Type field in the IKE header (RFC 7296 §3.1).
 const EXCHANGE_TYPE: usize = 18;
 
 /// A member of one or more groups.
@@ -30,31 +30,32 @@ pub struct GroupMember {
     memberships: Vec<Membership>,
     failure_mode: FailureMode,
     allow_clear: Vec<Selector>,
-    /// Goodbyes of memberships that were given up.
+    /// Unsent leave messages of removed memberships.
     farewells: VecDeque<Transmit>,
-    /// Whether the list of groups or what goes unencrypted changed.
+    /// Whether the group list, the failure mode or `allow_plaintext` has changed.
     changed: bool,
     skew: SkewWatch,
-    /// Whether the member gets rosters from the operator. Without them it ignores rules between members.
+    /// Whether the member gets rosters from the operator. Without them it ignores rules between
+    /// members.
     has_roster: bool,
-    /// The member fails open until then, regardless of `failure_mode`.
+    /// Deadline until which the member fails open, regardless of `failure_mode`.
     open_until: Option<Instant>,
 }
 
-/// What new settings changed, by group identification number.
+/// The IDs of the groups affected by a reconfiguration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reconfigured {
-    /// Groups that are new; each registers at once.
+    /// Added groups. Each registers immediately.
     pub added: Vec<u32>,
-    /// Groups that were left; their keys are gone.
+    /// Removed groups. Their keys have been deleted.
     pub removed: Vec<u32>,
-    /// Groups that were there before and register again.
+    /// Existing groups that must re-register.
     pub registering: Vec<u32>,
 }
 
 impl GroupMember {
-    /// A member of `groups`, which registers with each at once. `allow_clear` goes unencrypted before the first
-    /// registration.
+    /// Creates a member that registers with each of `groups` immediately. Traffic matching
+    /// `allow_plaintext` may pass unencrypted before the first registration.
     pub fn new(
         groups: Vec<GroupSettings>,
         failure_mode: FailureMode,
@@ -81,7 +82,8 @@ impl GroupMember {
         Self { has_roster, ..self }
     }
 
-    /// Lets a host that has been sending unencrypted go on with that while it registers, at most until the deadline.
+    /// Sets a deadline until which the member fails open while registering. This avoids an outage
+    /// on a host that was already sending plaintext.
     pub fn open_until(self, open_until: Option<Instant>) -> Self {
         Self { open_until, ..self }
     }
@@ -95,11 +97,11 @@ impl GroupMember {
         self.has_roster || !selector.is_between_members()
     }
 
-    /// Takes over new settings while traffic flows.
+    /// Applies new settings without interrupting traffic.
     ///
-    /// Groups that are named as before keep keys, policy and registration: see [`Membership`] for what makes one
-    /// register again. A group that is new registers; until its policy is known the other groups' traffic goes on. A
-    /// group that is not named any more is left, and its keys are forgotten.
+    /// Existing groups keep their keys, policy and registration; see [`Membership`] for the changes
+    /// that trigger re-registration. Added groups register, and other groups' traffic continues
+    /// meanwhile. The member leaves removed groups and deletes their keys.
     pub fn reconfigure(
         &mut self,
         groups: Vec<GroupSettings>,
@@ -150,7 +152,7 @@ impl GroupMember {
         result
     }
 
-    /// The memberships, in order of precedence.
+    /// Returns the memberships in order of precedence.
     pub fn memberships(&self) -> &[Membership] {
         &self.memberships
     }
@@ -159,7 +161,7 @@ impl GroupMember {
         &mut self.memberships
     }
 
-    /// Does what is due at `now`.
+    /// Runs the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.changed |= self.open_until.take_if(|until| *until <= now).is_some();
         for membership in &mut self.memberships {
@@ -167,7 +169,7 @@ impl GroupMember {
         }
     }
 
-    /// When [`GroupMember::handle_timeout`] is due, and why.
+    /// Returns the next deadline for [`GroupMember::handle_timeout`] and the timer's name.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.memberships
             .iter()
@@ -176,8 +178,8 @@ impl GroupMember {
             .min_by_key(|(at, _)| *at)
     }
 
-    /// Takes in a datagram that arrived at `local` from `remote`, with its non-ESP marker if it
-    /// came to port 4500. `unix_time` is in seconds.
+    /// Handles a datagram received at `local` from `remote`. On port 4500, `datagram` includes the
+    /// non-ESP marker. `unix_time` is in seconds.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -199,7 +201,8 @@ impl GroupMember {
             let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
             let concerned = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
-                // Nobody's: perhaps the announced successor of somebody's.
+                // No membership owns this Rekey SA. Pass the rekey to all, because it may use an
+                // SPI announced as a group's next.
                 None => &mut self.memberships[..],
             };
             for membership in concerned {
@@ -219,8 +222,8 @@ impl GroupMember {
         }
     }
 
-    /// Takes note of an ESP packet of an unknown SA: a group whose rules cover its addresses may
-    /// have missed a rekey.
+    /// Handles an ESP packet with an unknown SPI. Any group whose rules match the packet's
+    /// addresses may have missed a rekey.
     pub fn handle_unknown_spi(
         &mut self,
         now: Instant,
@@ -234,8 +237,9 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.knew(spi))
         {
-            // Whoever sends with a key that we left missed something. Or the time of the key servers is behind, and with it
-            // everybody who registered since: they hear of it by our question.
+            // The SPI belongs to a retired key. Either the sender missed a rekey, or the pseudotime
+            // of the key servers and of newly registered members is behind. A pseudotime query lets
+            // the key servers detect the latter.
             if self.skew.may_ask() {
                 for membership in &mut self.memberships {
                     membership.doubt_time(now, entropy);
@@ -255,9 +259,11 @@ impl GroupMember {
         }
     }
 
-    /// Takes note that this machine goes on from a copy of itself, memory and all: what was sent since the copy was made was
-    /// sent with the same keys and counters. No key is used any more, and each group is registered with again, which brings
-    /// Sender-IDs that nobody had. What the groups protect stays protected.
+    /// Handles this host resuming from a clone or memory snapshot.
+    ///
+    /// The restored IV counters may already have been used with the same keys. The member therefore
+    /// stops using all keys and re-registers with each group to get fresh Sender-IDs. Protected
+    /// traffic never falls back to plaintext.
     pub fn handle_clone(&mut self, now: Instant) {
         self.farewells.clear();
         for membership in &mut self.memberships {
@@ -265,17 +271,21 @@ impl GroupMember {
         }
     }
 
-    /// Takes note that this machine stood still, or that its wall clock was set: it may be a copy of itself. Each group is
-    /// registered with again, which brings Sender-IDs that nobody had and the right pseudotime. Traffic goes on meanwhile.
+    /// Handles a host suspension or wall-clock jump, either of which may indicate a clone.
+    ///
+    /// Re-registers with each group to get fresh Sender-IDs and the correct pseudotime. Traffic
+    /// continues meanwhile.
     pub fn handle_standstill(&mut self, now: Instant) {
         for membership in &mut self.memberships {
             membership.handle_standstill(now);
         }
     }
 
-    /// Takes in, once a second, how many packets were refused for their pseudotime and how many were accepted since
-    /// start. When some are refused, a key server is asked what the time is; when most are, a registration sets our
-    /// pseudotime right as well.
+    /// Checks for clock skew. Call once per second with the cumulative counts of packets rejected
+    /// by the time window and of accepted packets.
+    ///
+    /// If some packets are rejected, the member queries a key server for the pseudotime. If most
+    /// are, it also re-registers.
     pub fn observe_packets(
         &mut self,
         now: Instant,
@@ -307,7 +317,8 @@ impl GroupMember {
         self.memberships.iter_mut().find_map(Membership::poll_event)
     }
 
-    /// A membership (by index) that wants our local address towards a key server.
+    /// Returns the index of a membership that needs the local address for reaching a key server,
+    /// and that key server's address.
     pub fn poll_connect(&self) -> Option<(usize, SocketAddr)> {
         self.memberships
             .iter()
@@ -315,7 +326,7 @@ impl GroupMember {
             .find_map(|(index, membership)| Some((index, membership.poll_connect()?)))
     }
 
-    /// Whether keys or policy of any group changed since the last call.
+    /// Returns whether any group's keys or policy changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         let mut changed = std::mem::take(&mut self.changed);
         for membership in &mut self.memberships {
@@ -324,16 +335,18 @@ impl GroupMember {
         changed
     }
 
-    /// Whether everything must be dropped because some group's policy is not known yet.
+    /// Returns whether all traffic must be dropped (fail-close) because some group's policy is not
+    /// yet known.
     pub fn is_closed(&self) -> bool {
         self.memberships
             .iter()
             .any(|membership| membership.is_closed(self.current_failure_mode()))
     }
 
-    /// Whether protected traffic may go unencrypted because some group's policy is not known yet.
+    /// Returns whether protected traffic may leave unencrypted because some group's policy is not
+    /// yet known.
     pub fn is_exposed(&self) -> bool {
-        // One group that is waited for holds back the traffic of all.
+        // A single group in fail-close blocks the traffic of all groups.
         !self.is_closed()
             && self
                 .memberships
@@ -341,7 +354,7 @@ impl GroupMember {
                 .any(|membership| membership.is_exposed(self.current_failure_mode()))
     }
 
-    /// What the kernel must do with packets.
+    /// Returns the merged policy that the firewall and routes must enforce.
     pub fn traffic_plan(&self) -> TrafficPlan {
         let all = || self.memberships.iter();
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
@@ -350,8 +363,8 @@ impl GroupMember {
             treatment: Treatment::Clear,
             selector: selector.clone(),
         });
-        // What a group holds back before it is joined adds nothing where everything is dropped for it, and would
-        // take away from `allow_clear`.
+        // Skip groups in fail-close. All traffic is already dropped for them, and their blocking
+        // entries would override `allow_plaintext`.
         let open = all().filter(|membership| !membership.is_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.unnamed);
         let entries = local.chain(open.flat_map(Membership::plan));
@@ -364,7 +377,7 @@ impl GroupMember {
         }
     }
 
-    /// What the packet path must do with packets.
+    /// Returns the merged policy and SAs for the packet path.
     pub fn data_plane(&self) -> DataPlane {
         let mut plane = DataPlane::default();
         for (group, membership) in self.memberships.iter().enumerate() {

@@ -1,11 +1,11 @@
-//! Random delays from lent randomness, so that members that lost the same thing do not come back
-//! in step.
+//! Jitter and exponential backoff, so that members hit by the same failure do not retry in
+//! lockstep. The caller provides the randomness.
 
 use std::time::Duration;
 
 use gikev2::Entropy;
 
-/// A duration drawn evenly from zero to `most`.
+/// Returns a uniformly random duration between zero and `max`.
 pub fn up_to(most: Duration, entropy: &mut dyn Entropy) -> Duration {
     let mut random = [0; 4];
     entropy.fill(&mut random);
@@ -15,7 +15,8 @@ pub fn up_to(most: Duration, entropy: &mut dyn Entropy) -> Duration {
     Duration::from_nanos(u64::try_from(product).unwrap_or(u64::MAX))
 }
 
-/// Waiting times that double up to a maximum, each spread from half to one and a half.
+/// Capped exponential backoff. Each delay is jittered to between 0.5 and 1.5 times its nominal
+/// value.
 #[derive(Debug, Clone)]
 pub struct BackOff {
     first: Duration,
@@ -24,7 +25,7 @@ pub struct BackOff {
 }
 
 impl BackOff {
-    /// Waits that begin with about `first` and grow to about `most`.
+    /// Creates a backoff whose nominal delay grows from `initial` to `max`.
     pub fn new(first: Duration, most: Duration) -> Self {
         Self {
             first,
@@ -33,14 +34,14 @@ impl BackOff {
         }
     }
 
-    /// The next wait; the one after it is twice as long.
+    /// Returns the next jittered delay and doubles the nominal delay.
     pub fn wait(&mut self, entropy: &mut dyn Entropy) -> Duration {
         let wait = self.next / 2 + up_to(self.next, entropy);
         self.next = self.next.saturating_mul(2).min(self.most);
         wait
     }
 
-    /// Starts over with the first wait.
+    /// Resets the backoff to its initial delay.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

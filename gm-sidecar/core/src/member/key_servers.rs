@@ -1,23 +1,25 @@
-//! The ordered list of key servers: the first that admits us is used, and every new round starts
-//! with the preferred one again, but for those that were silent in the round before: they come last.
+//! Key server failover order.
+//!
+//! The member uses the first key server that accepts it. Each round tries the key servers in order
+//! of preference, except that servers that did not respond in the previous round go last.
 
 use std::net::SocketAddr;
 
-/// Which key server to ask next.
+/// The key servers of a group and the position in the current failover round.
 #[derive(Debug, Clone)]
 pub(super) struct KeyServerList {
-    /// In order of preference.
+    /// The key servers in order of preference.
     preferred: Vec<SocketAddr>,
-    /// In the order of this round.
+    /// The key servers in the order of the current round.
     servers: Vec<SocketAddr>,
-    /// Those that did not answer in this round.
+    /// The key servers that did not respond in the current round.
     silent: Vec<SocketAddr>,
     position: usize,
     rounds: u32,
 }
 
 impl KeyServerList {
-    /// A list in order of preference.
+    /// Creates the list from `servers`, given in order of preference.
     pub(super) fn new(servers: Vec<SocketAddr>) -> Self {
         Self {
             preferred: servers.clone(),
@@ -28,18 +30,18 @@ impl KeyServerList {
         }
     }
 
-    /// The key server whose turn it is; `None` only for an empty list.
+    /// Returns the key server to try now, or `None` if the list is empty.
     pub(super) fn current(&self) -> Option<SocketAddr> {
         self.servers.get(self.position).copied()
     }
 
-    /// Complete rounds without success since the last [`KeyServerList::restart`].
+    /// Returns the number of failed rounds since the last [`KeyServerList::restart`].
     pub(super) fn rounds(&self) -> u32 {
         self.rounds
     }
 
-    /// Goes on to the next key server; `false` when the round is over and the list starts again. `answered` says whether the
-    /// one before said anything.
+    /// Advances to the next key server. Returns `false` if the round is complete and the list wraps
+    /// around. `responded` indicates whether the current key server responded.
     pub(super) fn advance(&mut self, answered: bool) -> bool {
         self.silent.extend(self.current().filter(|_| !answered));
         self.position += 1;
@@ -54,7 +56,7 @@ impl KeyServerList {
         false
     }
 
-    /// Starts with the preferred key server again.
+    /// Resets the list to the most preferred key server.
     pub(super) fn restart(&mut self) {
         *self = Self::new(std::mem::take(&mut self.preferred));
     }

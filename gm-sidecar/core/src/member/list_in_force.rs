@@ -1,12 +1,13 @@
-//! Which access list is in force while a new one takes over.
+//! Lossless transitions between access lists.
 //!
-//! No two members hear of a new list at the same time, and a flow that it encrypts again has no key in use yet. So the list
-//! before goes on until an instant that is the same for all: the activation delay after the key server sent the new one.
-//! Around that instant members accept a flow in either way, as slower and faster ones send it. Thus a policy can be changed
-//! under traffic without loss, and a flow that is to be encrypted both before and after is never accepted unencrypted.
+//! Members receive a new list at different times, and a newly protected flow has no active key yet.
+//! The old list therefore stays active until a switchover time shared by all members: one
+//! activation delay after the key server sent the new list. Around that time, members accept a flow
+//! according to either list, because peers may switch slightly earlier or later. A policy change
+//! thus loses no packets, and a flow that both lists encrypt is never accepted as plaintext.
 //!
-//! Key servers without our private attributes count on no such instant. What they protect is held back until its key is in
-//! use ([`ListInForce::take_over_at_once`]).
+//! Key servers without getvpn's private attributes define no switchover time. Traffic that they
+//! newly protect is blocked until its key is active ([`ActiveList::switch_immediately`]).
 
 use std::time::{Duration, Instant};
 
@@ -15,48 +16,54 @@ use crate::member::pseudotime::Correction;
 use crate::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use crate::spd::{Action, Rule, Selector};
 
-/// For so long after the change the old way is accepted. Members know the group's time to half a second.
+/// How long after the switchover packets that follow the old list are still accepted. Members know
+/// the group's pseudotime to within half a second.
 const STRAGGLERS: Duration = Duration::from_secs(1);
 
-/// The longest activation delay a group may have: a list does not wait longer for its keys.
+/// Maximum time that a new list waits for its keys. Equal to the maximum activation delay of a
+/// group.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// A change that would need more rules than this while it lasts takes effect at once.
+/// Maximum number of rules during a transition. A change that needs more takes effect immediately.
 const MOST_RULES: usize = 1024;
 
-/// The access list of one group as it is in force now.
+/// The currently active access list of one group.
 #[derive(Debug, Default)]
 pub(super) struct ListInForce {
     lines: Vec<Line>,
-    /// Flows that only the other list encrypts. They are no lines: one would let answers pass unencrypted that the firewall
-    /// rules hold back.
+    /// Flows that only the inactive list of a transition encrypts. They are kept out of `entries`,
+    /// where they would allow plaintext return traffic that the firewall otherwise blocks.
     pub(super) unnamed: Vec<Selector>,
-    /// The list by which faster or slower members choose an SA while the change lasts.
+    /// During a transition, the list used to select SAs by peers that switch earlier or later than
+    /// this member.
     pub(super) other: Option<Vec<Rule>>,
     change: Option<Change>,
-    /// When the new list is in force, or the change is over: [`ListInForce::settle`] has something to do then.
+    /// Time of the next call to [`ActiveList::update`]: the switchover or the end of the
+    /// transition.
     pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Change {
-    /// When the new list is to be in force, if it has keys by then.
+    /// Scheduled switchover time. The switchover is postponed if the new list's keys are not yet
+    /// active.
     at: Instant,
     before: Vec<Rule>,
-    /// The new list is in force here already, and others follow.
+    /// Whether this member already uses the new list, ahead of its peers.
     at_once: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Line {
     rule: Rule,
-    /// One list encrypts the flow and the other does not: it is accepted both ways.
+    /// Whether the flow is accepted both encrypted and as plaintext, because only one of the two
+    /// lists encrypts it.
     either: bool,
 }
 
 impl ListInForce {
-    /// Another list was announced to a member that has this one in force, to be followed from `at` on. `replaced` are
-    /// associations that got new numbers.
+    /// Schedules the switch to a newly announced list for time `at`. `replaced` holds the old and
+    /// new numbers of renumbered SAs.
     pub(super) fn take_over(&mut self, at: Instant, replaced: &[(u16, u16)]) {
         let mut before = self.rules();
         for rule in &mut before {
@@ -73,8 +80,9 @@ impl ListInForce {
         });
     }
 
-    /// Another list was announced that this member follows at once, and others from `at` on: of what it encrypts anew
-    /// nothing leaves unencrypted any more, but is accepted so until they do.
+    /// Switches to a newly announced list now, while peers switch at `at`. Newly protected flows
+    /// are no longer sent as plaintext, but are still accepted as plaintext until the peers have
+    /// switched.
     pub(super) fn take_over_at_once(&mut self, at: Instant) {
         self.change = Some(Change {
             at,
@@ -83,7 +91,8 @@ impl ListInForce {
         });
     }
 
-    /// Works out what is in force at `now`. `in_use_since` answers from when on an association has keys, if it has any.
+    /// Recomputes the rules that are active at `now`. `active_since` returns the activation time of
+    /// an SA's keys, or `None` if it has no keys.
     pub(super) fn settle(
         &mut self,
         announced: &[Rule],
@@ -130,20 +139,20 @@ impl ListInForce {
             .collect();
     }
 
-    /// Moves a change to come, as the keys are moved: it was counted from a wrong estimate of the group's time.
+    /// Shifts a pending switchover by a pseudotime correction, in the same way as the key times.
     pub(super) fn correct(&mut self, correction: Correction, now: Instant) {
         if let Some(change) = &mut self.change {
             correction.apply(&mut change.at, now);
         }
     }
 
-    /// The rules by which we choose an SA for what we send.
+    /// Returns the rules that select the SA for outbound packets.
     pub(super) fn rules(&self) -> Vec<Rule> {
         self.lines.iter().map(|line| line.rule.clone()).collect()
     }
 
-    /// The list as the kernel has to enforce it, for a member that encrypts what it sends (`outbound`) and refuses
-    /// unencrypted packets (`inbound`).
+    /// Returns the entries that the kernel must enforce. `outbound` is whether the member encrypts
+    /// what it sends, and `inbound` is whether it rejects plaintext.
     pub(super) fn plan(
         &self,
         group_id: u32,
@@ -165,14 +174,14 @@ impl ListInForce {
     }
 }
 
-/// Sent unencrypted, and accepted unencrypted as well as encrypted.
+/// Treatment for flows that are sent as plaintext and accepted both as plaintext and encrypted.
 const ACCEPTED_ENCRYPTED: Treatment = Treatment::Protect {
     outbound: false,
     inbound: false,
 };
 
-/// The list `ours`, each rule cut into parts by what the `other` list says of them; and the flows that only the other
-/// encrypts and ours does not name.
+/// Splits each rule of `ours` according to how the `other` list treats its packets. Also returns
+/// the flows that `other` encrypts and `ours` does not cover.
 fn weave(ours: &[Rule], other: &[Rule]) -> (Vec<Line>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let held_back = answers(other);
@@ -200,7 +209,7 @@ fn weave(ours: &[Rule], other: &[Rule]) -> (Vec<Line>, Vec<Selector>) {
         if !complete {
             parts.push(line(rule.selector.clone(), false));
         }
-        // Parts that say the same as the last one, which covers them, are not needed.
+        // Drop trailing parts that have the same treatment as the final part, which covers them.
         if let Some(rest) = parts.pop() {
             while parts.last().is_some_and(|part| part.either == rest.either) {
                 parts.pop();
@@ -219,7 +228,8 @@ fn weave(ours: &[Rule], other: &[Rule]) -> (Vec<Line>, Vec<Selector>) {
     (lines, unnamed)
 }
 
-/// What the firewall rules add to a list: the answers to its flows are treated alike where no rule names them.
+/// Returns the mirrored rules that the firewall implicitly adds for return traffic that has no rule
+/// of its own.
 fn answers(rules: &[Rule]) -> Vec<Rule> {
     rules
         .iter()

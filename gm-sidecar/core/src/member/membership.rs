@@ -1,14 +1,13 @@
-//! The membership of one group, from the first registration to leaving.
+//! State machine for the membership of one group, from first registration to leaving.
 //!
-//! It decides when to register and where, what a registration or rekey changes, and when keys are
-//! used and forgotten. It never sends or receives by itself, and never removes policy because a
-//! registration failed: a member that was registered once keeps protecting (and, without keys,
-//! drops) what the group protects.
+//! It decides when and where to register, applies registrations and rekeys, and activates and
+//! expires keys. It performs no I/O. A failed registration never removes policy: once registered, a
+//! member keeps encrypting the group's traffic, and drops that traffic if it has no keys.
 //!
-//! It is the same for both protocols, and thinks in the terms of G-IKEv2: `protocol` is what it asks of either, and `by_gdoi`
-//! puts what GDOI says into those terms.
+//! Both key protocols share this state machine, which uses G-IKEv2 types. `protocol` is the common
+//! interface, and `gdoi_adapter` converts GDOI messages to those types.
 //!
-//! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (roll-over), §2.4.3 (deletion).
+//! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (rollover), §2.4.3 (deletion).
 
 mod attempts;
 mod by_gdoi;
@@ -58,18 +57,19 @@ pub struct Membership {
     servers: KeyServerList,
     back_off: BackOff,
     session: Option<Session>,
-    /// A key server to which our local address is wanted before an attempt can begin.
+    /// The key server for which the caller must supply a local address before the attempt can
+    /// start.
     wanted: Option<SocketAddr>,
-    /// The next attempt, and why.
+    /// Time and reason of the next registration attempt.
     next_attempt: Option<(Instant, RegistrationReason)>,
     reason: RegistrationReason,
     unknown_spi: UnknownSpiGate,
     policy: GroupPolicy,
-    /// What is in force of the policy's access list.
+    /// The currently active access list, which may lag behind `policy` during a transition.
     pub(super) list: ListInForce,
     pub(super) keys: TrafficKeys,
     receiver: Option<Receiver>,
-    /// When to register again because the KEK nears its end.
+    /// Soft expiry of the KEK, at which the member re-registers.
     rekey_soft: Option<Instant>,
     rekey_group: Option<SocketAddr>,
     keep_alive: Option<KeepAlive>,
@@ -77,23 +77,29 @@ pub struct Membership {
     time_question: Option<TimeQuestion>,
     registered: Option<Registered>,
     registration_check: RegistrationCheck,
-    /// A key server reported that the registration is no longer valid, and there has been no new one since.
+    /// Whether a key server reported the registration as invalid and the member has not
+    /// re-registered since.
     registration_lost: bool,
-    /// A reset message has arrived, and the member has not registered since.
+    /// Whether a reset message has arrived and the member has not re-registered since.
     reset_received: bool,
-    /// When the group switches to the keys of a reset. GDOI registrations cannot state this.
+    /// Time at which the group switches to the new keys after a reset. GDOI registrations cannot
+    /// carry this time.
     reset_activation: Option<Instant>,
-    /// When the group activates the first keys of this member, which cannot decrypt the traffic of running members before.
+    /// Time at which the group activates this member's first keys. Until then, the member cannot
+    /// decrypt traffic from existing members.
     awaited_activation: Option<Instant>,
-    /// A key server put us out of the group, or said that we do not belong to it, and none has admitted us since.
+    /// Whether a key server has excluded this member or rejected it as unauthorized since its last
+    /// successful registration.
     excluded: bool,
-    /// The group was made again, and what we hold is of the earlier one.
+    /// Whether the group was recreated, so that the local keys and policy belong to its previous
+    /// incarnation.
     made_anew: bool,
-    /// Added to a member whose traffic was flowing: it is not held back for this group's policy.
+    /// Whether the group was added while traffic was already flowing. Such a group does not fail
+    /// closed while its policy is unknown.
     pub(super) added_later: bool,
-    /// Used up TEKs that the attempt to register under way tells of.
+    /// SPIs of the exhausted TEKs reported in the current registration attempt.
     telling: Vec<Spi>,
-    /// How far the rekeys had come when that attempt began.
+    /// Position in the rekey sequence when the current registration attempt started.
     asked_at: Option<Position>,
     could_send: bool,
     changed: bool,
@@ -102,12 +108,12 @@ pub struct Membership {
     events: VecDeque<MemberEventKind>,
 }
 
-/// Facts about the last successful registration.
+/// Details of the last successful registration.
 struct Registered {
     key_server: SocketAddr,
-    /// Where we heard the key server's answer.
+    /// The local address on which the key server's response arrived.
     local: SocketAddr,
-    /// Another address of ours, and how many looks in a row found it.
+    /// A changed local address and the number of consecutive checks that observed it.
     other_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,
@@ -131,13 +137,13 @@ struct Statistics {
     rekeys_accepted: u64,
     rekeys_repeated: u64,
     rekeys_refused: BTreeMap<String, u64>,
-    /// Message ID of the last accepted rekey, and when it came.
+    /// Message ID and arrival time of the last accepted rekey.
     last_rekey: Option<(u32, Instant)>,
     last_error: Option<String>,
     last_failure: Option<FailureKind>,
 }
 
-/// Limits registrations caused by packets that anyone can forge.
+/// Rate limiter for registrations triggered by unknown SPIs, which an attacker can forge.
 #[derive(Debug)]
 struct UnknownSpiGate {
     interval: Duration,
@@ -145,7 +151,7 @@ struct UnknownSpiGate {
 }
 
 impl Membership {
-    /// A membership that registers at once.
+    /// Creates a membership that registers immediately.
     pub fn new(settings: GroupSettings, now: Instant) -> Self {
         let timing = settings.timing;
         Self {
@@ -192,42 +198,47 @@ impl Membership {
         self.settings.group_id
     }
 
-    /// Whether a key server has admitted us since start, or since the last fresh start.
+    /// Returns whether a registration has succeeded since startup, or since the state was last
+    /// cleared.
     pub fn is_registered(&self) -> bool {
         self.registered.is_some()
     }
 
-    /// Whether the group has put us out: what we still hold may receive, but nobody else goes on with it.
+    /// Returns whether this member was excluded from the group. Its remaining keys can still
+    /// decrypt, but the other members stop using them.
     pub fn is_excluded(&self) -> bool {
         self.excluded
     }
 
-    /// Whether keys are held, so that the group's traffic can be received.
+    /// Returns whether the member has keys to decrypt the group's traffic.
     pub fn has_keys(&self) -> bool {
         !self.keys.is_empty()
     }
 
-    /// Returns whether this member joined at the start of an epoch, while running members still send with keys that it lacks.
+    /// Returns whether this member joined at the start of an epoch, while running members still
+    /// send with keys that it lacks.
     pub fn awaits_activation(&self) -> bool {
         self.awaited_activation.is_some()
     }
 
-    /// Whether an SA of the group has this SPI or had it not long ago.
+    /// Returns whether `spi` belongs to a current or recently removed SA of the group.
     pub fn knew(&self, spi: Spi) -> bool {
         self.keys.contains(spi) || self.keys.remembers(spi)
     }
 
-    /// Whether everything must be dropped because the group's policy is not known.
+    /// Returns whether all traffic must be dropped (fail-close) because the group's policy is not
+    /// yet known.
     pub fn is_closed(&self, mode: FailureMode) -> bool {
         mode == FailureMode::FailClosed && self.registered.is_none() && !self.added_later
     }
 
-    /// Whether the group's traffic may go unencrypted because its policy is not known yet, and nothing is held back for it.
+    /// Returns whether the group's traffic may leave unencrypted, because its policy is not yet
+    /// known and the member does not fail closed.
     pub fn is_exposed(&self, mode: FailureMode) -> bool {
         self.registered.is_none() && !self.is_closed(mode)
     }
 
-    /// Does what is due at `now`.
+    /// Runs the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session {
             session.initiator.handle_timeout(now, entropy);
@@ -246,7 +257,8 @@ impl Membership {
         self.check_registered(now, entropy);
         self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
         if !self.is_registering() {
-            // An attempt that is planned already has its reason to wait: nobody is asked again and again.
+            // Skip the soft limits while an attempt is scheduled, so that they do not override its
+            // backoff.
             if self.next_attempt.is_none() {
                 self.check_soft_limits(now);
             }
@@ -256,7 +268,7 @@ impl Membership {
         }
     }
 
-    /// When [`Membership::handle_timeout`] is due, and why.
+    /// Returns the next deadline for [`Membership::handle_timeout`] and the timer's name.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let named = |at: Option<Instant>, reason| Some((at?, reason));
         let session = self.session.as_ref();
@@ -284,12 +296,12 @@ impl Membership {
         all.min_by_key(|(at, _)| *at)
     }
 
-    /// The next datagram to send; its local port says from which socket.
+    /// Returns the next datagram to send. Its local port selects the socket.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The next event for logs and metrics.
+    /// Returns the next event for logs and metrics.
     pub fn poll_event(&mut self) -> Option<MemberEvent> {
         let kind = self.events.pop_front()?;
         Some(MemberEvent {
@@ -298,15 +310,15 @@ impl Membership {
         })
     }
 
-    /// Whether keys or policy changed since the last call.
+    /// Returns whether keys or policy changed since the last call.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
 
-    /// Asks for a registration, because an administrator wants one.
+    /// Schedules an immediate re-registration at an administrator's request.
     ///
-    /// With `fresh`, policy and keys are forgotten first: the member is as it was before its first
-    /// registration, and fails closed if it is set to.
+    /// If `fresh` is set, first discards the policy and keys. The member is then unregistered and
+    /// fails closed if so configured.
     pub fn register_again(&mut self, now: Instant, fresh: bool) {
         if fresh {
             self.keys.clear();
@@ -325,7 +337,8 @@ impl Membership {
         self.request_registration(now, RegistrationReason::Administrator, Duration::ZERO);
     }
 
-    /// Leaves the group, if the IKE SA to a key server is still up; `false` when it is not.
+    /// Sends a request to leave the group. Returns `false` if there is no established IKE SA to a
+    /// key server.
     pub fn leave(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let group = self.group_identification();
         let ike_sa = self.session.as_mut().and_then(Session::ike_sa);
@@ -334,12 +347,12 @@ impl Membership {
         asked
     }
 
-    /// The multicast address and port on which rekeys arrive; `None` when they are unicast.
+    /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
     pub fn rekey_group(&self) -> Option<SocketAddr> {
         self.rekey_group
     }
 
-    /// The group as the packet path sees it.
+    /// Returns the group's policy for the packet path.
     pub fn data_plane_group(&self) -> data_plane::Group {
         data_plane::Group {
             group_id: self.settings.group_id,
@@ -350,7 +363,7 @@ impl Membership {
         }
     }
 
-    /// The group's access list as the kernel has to enforce it.
+    /// Returns the group's access list as entries for the kernel to enforce.
     pub(super) fn plan(&self) -> impl Iterator<Item = PlanEntry> {
         let direction = self.settings.direction;
         let encrypts = self.policy.direction(direction) == data_plane::Direction::Both;
@@ -362,13 +375,13 @@ impl Membership {
         self.receiver.as_ref().and_then(Receiver::expires)
     }
 
-    /// Plans a registration before the end of the Rekey SA that is held now.
+    /// Schedules a re-registration before the current Rekey SA expires.
     fn note_rekey_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let expires = self.receiver_expires();
         self.rekey_soft = expires.and_then(|at| soft_limit(now, at, Duration::ZERO, entropy));
     }
 
-    /// Takes over where the Rekey SA of `gsa` says that rekeys arrive.
+    /// Updates the multicast rekey address from the Rekey SA policy in `gsa`.
     fn note_rekey_group(&mut self, gsa: &GroupSecurityAssociation) {
         let Some(policy) = gsa.rekey() else { return };
         let destination = &policy.destination;
@@ -378,7 +391,7 @@ impl Membership {
             .then(|| SocketAddr::new(address, destination.ports.start));
     }
 
-    /// Sends a message outside of any session, with the non-ESP marker where the ports ask for one.
+    /// Queues a message outside of any session. Adds the non-ESP marker if the ports require it.
     fn send(&mut self, local: SocketAddr, remote: SocketAddr, message: Vec<u8>) {
         self.transmits.push_back(Transmit {
             local,
@@ -409,13 +422,13 @@ impl Membership {
             .push_back(MemberEventKind::RegistrationDue { reason, delay });
     }
 
-    /// Works out the keys' times again after a change.
+    /// Recomputes the key schedule and the active access list after a change.
     fn settle(&mut self, now: Instant) {
         self.keys.settle(self.policy.deactivation_delay);
         self.keys.expire(now);
         let since = |association, family| self.keys.in_use_since(association, family);
         self.list.settle(&self.policy.rules, now, since);
-        // Nothing else may be due before this key ends.
+        // Record the active key now, because no timer may fire before it expires.
         self.could_send |= self.keys.has_active(now);
         self.changed = true;
     }
@@ -425,7 +438,8 @@ impl Membership {
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
             if self.keys.is_empty() && self.next_attempt.is_none() {
-                // They came so near to their end that no attempt before it was planned.
+                // The keys arrived too close to their expiry for a soft-expiry registration to be
+                // scheduled.
                 let timing = self.settings.timing;
                 let delay = timing.retry_first + jitter::up_to(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);

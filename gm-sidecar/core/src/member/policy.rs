@@ -1,4 +1,4 @@
-//! The policy half of a GSA payload, as this member uses it: rules, direction, delays.
+//! The group policy derived from a GSA payload: rules, direction and delays.
 
 use crds::member_config::MemberDirection;
 use std::time::Duration;
@@ -14,28 +14,31 @@ use crate::ip::{Family, protocol};
 use crate::member::flow::ANY_PORT;
 use crate::spd::{Action, AddressRange, Rule, Selector};
 
-/// Policy of one group, from the last message that stated it.
+/// The most recently received policy of one group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupPolicy {
     pub(super) rules: Vec<Rule>,
-    /// Whether the rules are those of an access list; else each protects what an SA's selectors name.
+    /// Whether the rules come from an explicit access list. Otherwise they are derived from the
+    /// SAs' traffic selectors.
     pub(super) listed: bool,
-    /// Selectors of SAs whose policy gave no number. The place in here is the number.
+    /// Traffic selectors of SAs that arrived without an association number. The index serves as the
+    /// number.
     numbered: Vec<(TrafficSelector, TrafficSelector)>,
-    /// Whether the group has its members send unencrypted.
+    /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
-    /// Whether the group has its members accept unencrypted packets, because it migrates.
+    /// Whether members also accept plaintext, because the group is migrating.
     accepts_unencrypted: bool,
     pub(super) revision: Option<u64>,
     pub(super) sender_id_bits: Option<u8>,
-    /// Delay until senders use a new SA that states none of its own (GWP_ATD).
+    /// Default delay before senders use a new SA (GWP_ATD).
     pub(super) activation_delay: Duration,
-    /// Delay until a replaced SA is gone (GWP_DTD); `None` when the group states none.
+    /// Delay before a replaced SA is deleted (GWP_DTD), if the group specifies it.
     pub(super) deactivation_delay: Option<Duration>,
 }
 
 impl GroupPolicy {
-    /// The policy of a registration, which states all again. Only numbers stay, for keys from before go by them.
+    /// Builds a new policy from a registration's complete GSA. Keeps only the implicit association
+    /// numbers, which existing keys refer to.
     pub(super) fn restated(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             numbered: self.numbered.clone(),
@@ -45,7 +48,8 @@ impl GroupPolicy {
         policy
     }
 
-    /// Takes over what `gsa` states. What else it leaves out stays as it was.
+    /// Merges `gsa` into the policy. Settings that `gsa` omits keep their values, except for the
+    /// delays of a group without an access list.
     pub(super) fn update(&mut self, gsa: &GroupSecurityAssociation) {
         self.number(gsa);
         let group_wide = gsa.group_wide.as_ref();
@@ -63,7 +67,8 @@ impl GroupPolicy {
             self.add_rules_of_policies(gsa);
         }
         if !self.listed {
-            // Delays that a message does not state are none (RFC 9838 §4.4.3.1.1). Our key servers always state them.
+            // Omitted delays are reset (RFC 9838 §4.4.3.1.1). The getvpn key server always includes
+            // them.
             self.activation_delay = Duration::ZERO;
             self.deactivation_delay = None;
         }
@@ -95,8 +100,10 @@ impl GroupPolicy {
         }
     }
 
-    /// Takes over what else a policy wants protected that cannot be used: without keys nothing of it leaves. An access list
-    /// may also take flows out, so it is taken as a whole or not at all.
+    /// Adds the protected flows of a rejected GSA. They have no keys, so their traffic is blocked.
+    ///
+    /// Does nothing if either policy has an explicit access list. Such a list can also exempt
+    /// flows, so it must be applied entirely or not at all.
     pub(super) fn hold_back(&mut self, refused: &GroupSecurityAssociation) {
         let group_wide = refused.group_wide.as_ref();
         let listed = group_wide.is_some_and(|policy| policy.access_list.is_some());
@@ -109,10 +116,10 @@ impl GroupPolicy {
         }
     }
 
-    /// The data policies of `gsa`, which was taken over, with the numbers by which rules name their SAs.
+    /// Returns the data SA policies of the already merged `gsa`, each with its association number.
     ///
-    /// Without our private attribute, policies with equal selectors are keys of one association, in whatever message they
-    /// come.
+    /// Without getvpn's private attribute, policies with equal selectors belong to the same
+    /// association, even across messages.
     pub(super) fn associations<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
@@ -127,15 +134,16 @@ impl GroupPolicy {
             .collect()
     }
 
-    /// Protects what the selectors of these policies name: without that it would leave unencrypted.
+    /// Adds a protect rule for the selectors of each data SA. Without a rule, the SA's traffic
+    /// would leave unencrypted.
     fn add_rules_of_policies(&mut self, gsa: &GroupSecurityAssociation) {
         for (association, policy) in self.associations(gsa) {
             let protocol = match (policy.source.protocol, policy.destination.protocol) {
                 (0, destination) => destination,
                 (source, _) => source,
             };
-            // For ICMP and others these are types and codes (RFC 7296 §3.13.1), by which nothing is chosen here. Then all of
-            // the protocol is protected.
+            // For ICMP and similar protocols, the port fields hold type and code
+            // (RFC 7296 §3.13.1). Rules cannot match on those, so protect the whole protocol.
             let has_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].contains(&protocol);
             let ports = |ports| if has_ports { ports } else { PortRange::ANY };
             let side = |side: TrafficSelector| (side.addresses, ports(side.ports));
@@ -149,7 +157,7 @@ impl GroupPolicy {
         }
     }
 
-    /// Whether this member encrypts what it sends, given its own `direction`.
+    /// Returns the effective direction, given the member's configured `direction`.
     pub(super) fn direction(&self, direction: MemberDirection) -> Direction {
         match direction {
             MemberDirection::Inherit if self.receive_only => Direction::ReceiveOnly,
@@ -160,7 +168,7 @@ impl GroupPolicy {
         }
     }
 
-    /// Whether this member refuses unencrypted packets of flows that the group encrypts.
+    /// Returns whether this member rejects plaintext packets of protected flows.
     pub(super) fn refuses_clear(&self, direction: MemberDirection) -> bool {
         self.direction(direction) == Direction::Both
             && direction != MemberDirection::InboundOptional
@@ -168,9 +176,10 @@ impl GroupPolicy {
     }
 }
 
-/// The associations that `before` names and `after` does not, each with the new one that protects its traffic now.
+/// Returns `(old, new)` numbers for each association that is only in `before` and has a replacement
+/// in `after`.
 ///
-/// A key server numbers an association again when anything of it changes.
+/// A key server gives an association a new number whenever any of its parameters changes.
 pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
     let number = |rule: &Rule| match rule.action {
         Action::Protect { association } => Some(association),
@@ -197,7 +206,8 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
     replaced
 }
 
-/// Makes sure that hellos are encrypted wherever a rule is between members, also if the rule is limited to some ports.
+/// Ensures that hellos are encrypted in each address family that has a member-to-member rule, even
+/// if that rule covers only some ports.
 fn allow_hellos(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);
@@ -225,8 +235,8 @@ fn rule(entry: &AccessEntry) -> Option<Rule> {
     };
     let opaque = [entry.source_ports, entry.destination_ports].contains(&PortRange::OPAQUE);
     if opaque && action == Action::Clear {
-        // "Ports not visible" cannot be expressed in the kernel's rules; nothing more than what was asked may go
-        // unencrypted.
+        // The firewall cannot match OPAQUE ports. Skip the deny entry, because widening it would
+        // let extra traffic pass unencrypted.
         return None;
     }
     let source = (entry.source, entry.source_ports);

@@ -1,36 +1,37 @@
-//! The member's estimate of the group's pseudotime: a counter of milliseconds that the key server
-//! keeps and states in every message.
+//! The member's estimate of the group's pseudotime, a millisecond clock that the key server
+//! includes in every message.
 //!
-//! A registration sets the estimate, and a rekey moves it forward: no less time has passed than the message says. That
-//! more has passed says nothing by itself. The message may have been on its way, may be one of the copies that a key
-//! server sends of it, or may have been held back by somebody; or our estimate is early. So a key server is asked, and
-//! what it answers counts when the answer took no longer than [`PATIENCE`]. Whoever delays or withholds datagrams can
-//! therefore put a member wrong by half of that at most.
+//! A registration sets the estimate. A rekey only moves it forward, because the rekey's timestamp
+//! is a lower bound. An older timestamp is ambiguous: the message may have been delayed in transit,
+//! retransmitted or held back by an attacker, or the estimate may be ahead. The member then queries
+//! a key server and accepts the response if it arrives within [`TIME_QUERY_TIMEOUT`]. An attacker
+//! who delays or drops datagrams can therefore skew the estimate by at most half of that timeout.
 //!
-//! The difference is taken for the message's age until then, and the relative times in it are counted from when it was
-//! made: a repeated rekey that arrives late still takes effect at the same instant everywhere.
+//! Until the response arrives, the difference is treated as the message's age, and relative times
+//! in the message count from its creation. A late retransmission of a rekey thus takes effect at
+//! the same instant on all members.
 
 use std::time::{Duration, Instant};
 
 use crate::data_plane::Pseudotime;
 
-/// Messages take this long at times: nothing is wrong.
+/// Maximum message age that counts as normal network delay.
 const ON_THE_WAY: Duration = Duration::from_millis(250);
 
-/// An answer that took longer says too little.
+/// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How wrong an estimate was, and with it every instant that was counted from it.
+/// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Correction {
-    /// What it says comes later by this.
+    /// The estimate was ahead, so deadlines move later by this amount.
     Later(Duration),
-    /// What it says comes earlier by this.
+    /// The estimate was behind, so deadlines move earlier by this amount.
     Earlier(Duration),
 }
 
 impl Correction {
-    /// Moves an instant that is still to come.
+    /// Shifts the deadline `at` if it is still in the future.
     pub(super) fn apply(self, at: &mut Instant, now: Instant) {
         if *at > now {
             *at = match self {
@@ -41,19 +42,19 @@ impl Correction {
     }
 }
 
-/// The estimate, if there is one.
+/// The local estimate of a group's pseudotime. Empty until the first timestamp arrives.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Estimate {
     known: Option<Pseudotime>,
 }
 
 impl Estimate {
-    /// What the packet path needs.
+    /// Returns the current estimate, if any.
     pub(super) fn get(&self) -> Option<Pseudotime> {
         self.known
     }
 
-    /// Takes over the pseudotime of a registration.
+    /// Sets the estimate to the pseudotime received in a registration.
     pub(super) fn set(&mut self, now: Instant, milliseconds: u64) {
         self.known = Some(Pseudotime {
             at: now,
@@ -61,7 +62,8 @@ impl Estimate {
         });
     }
 
-    /// Takes in the pseudotime of a rekey. Answers how old the message is if our estimate is right.
+    /// Advances the estimate if a rekey's timestamp is ahead of it. Returns the age of the rekey
+    /// according to the estimate.
     pub(super) fn advance(&mut self, now: Instant, milliseconds: u64) -> Duration {
         let ours = self.known.map(|estimate| estimate.milliseconds_at(now));
         match ours.and_then(|ours| ours.checked_sub(milliseconds)) {
@@ -73,7 +75,8 @@ impl Estimate {
         }
     }
 
-    /// Takes in what a key server answered to a question that was sent at `asked`; `None` when nothing changed by it.
+    /// Corrects the estimate from the response to a query sent at `sent_at`. Returns `None` if the
+    /// estimate is unchanged.
     pub(super) fn correct(
         &mut self,
         asked: Instant,
@@ -82,7 +85,8 @@ impl Estimate {
     ) -> Option<Correction> {
         let took = now.saturating_duration_since(asked);
         let ours = self.known?.milliseconds_at(now);
-        // The answer was given at any moment since we asked.
+        // The response was generated at an unknown point during the round trip, so assume the
+        // midpoint.
         let half = u64::try_from(took.as_millis() / 2).ok()?;
         let theirs = milliseconds.saturating_add(half);
         if took > PATIENCE || ours.abs_diff(theirs) <= half {
@@ -98,7 +102,7 @@ impl Estimate {
     }
 }
 
-/// Whether a message of this age gives reason to ask what the time is.
+/// Returns whether a message's apparent `age` is large enough to warrant a pseudotime query.
 pub(super) fn is_doubtful(age: Duration) -> bool {
     age > ON_THE_WAY
 }
@@ -117,7 +121,7 @@ mod tests {
         let mut estimate = Estimate::default();
         assert_eq!(estimate.advance(start, 5_000), Duration::ZERO);
         let later = start + Duration::from_secs(10);
-        // Our estimate is 15 000 by now.
+        // The estimate has reached 15,000 ms.
         assert_eq!(estimate.advance(later, 12_000), Duration::from_secs(3));
         assert_eq!(at(&estimate, later), Some(15_000));
         assert_eq!(estimate.advance(later, 15_500), Duration::ZERO);
@@ -140,7 +144,7 @@ mod tests {
         assert_eq!(late, Some(Correction::Earlier(by)));
         assert_eq!(at(&estimate, after(200)), Some(18_050));
         assert_eq!(estimate.correct(after(200), after(1_201), 10_000), None);
-        // As good as right.
+        // An error within half the round-trip time needs no correction.
         assert_eq!(estimate.correct(after(200), after(400), 18_100), None);
         assert_eq!(at(&estimate, after(200)), Some(18_050));
     }

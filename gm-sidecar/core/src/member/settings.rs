@@ -1,4 +1,4 @@
-//! What a member is told about the groups it should join.
+//! Settings for the groups that a member joins.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,50 +13,52 @@ use gikev2::wire::Identification;
 use crate::sad::Queues;
 use crate::spd::Selector;
 
-/// One group to join.
+/// Settings for joining one group.
 pub struct GroupSettings {
     /// The group identification number.
     pub group_id: u32,
-    /// What the key servers speak.
+    /// The key management protocol of the key servers.
     pub protocol: Protocol,
-    /// Key servers, the preferred one first.
+    /// Key server addresses in order of preference.
     pub key_servers: Vec<SocketAddr>,
     pub identity: Identification,
-    /// Who may be a key server of this group.
+    /// Identities that are accepted for this group's key servers.
     pub key_server_identities: Vec<IdentityPattern>,
-    /// How we prove who we are, and check the key server.
+    /// Credentials for mutual authentication with the key server.
     pub credentials: Credentials,
     /// The certificate of `credentials` in the form that GDOI needs.
     pub gdoi_certificate: Option<gdoi::phase1::Credentials>,
-    /// What we offer for the IKE SA of a registration, the preferred one first.
+    /// IKE SA proposals for registration, in order of preference.
     pub proposals: Vec<IkeProposal>,
-    /// When a registration goes over to UDP port 4500.
+    /// The NAT traversal mode, which controls when a registration switches to UDP port 4500.
     pub nat_traversal: NatTraversal,
-    /// Flows that always stay clear, from our point of view; they come before the group's list.
+    /// Flows that are never encrypted, with this member as the source. They take precedence over
+    /// the group's access list.
     pub bypass: Vec<Selector>,
-    /// Which way we use the group's SAs.
+    /// The directions in which this member uses the group's SAs.
     pub direction: MemberDirection,
-    /// Queues of the packet path: each that sends needs a Sender-ID of its own.
+    /// The packet path's queues. Each send queue needs its own Sender-ID.
     pub queues: Queues,
     pub timing: Timing,
 }
 
-/// The protocol of a group's key servers. A member never tries the other one: an attacker could make it do so.
+/// The key management protocol of a group. A member never falls back to the other protocol, because
+/// an attacker could force a downgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Protocol {
     GIkev2,
-    /// The identities and proposals of [`GroupSettings`] do not apply.
+    /// GDOI, which ignores the identities and proposals of [`GroupSettings`].
     Gdoi(GdoiNames),
 }
 
-/// Who is who in a registration by GDOI.
+/// The identities used in a GDOI registration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GdoiNames {
-    /// The group as its key servers know it: a number or an address.
+    /// The group's identity on its key servers: a number or an address.
     pub group: Identification,
-    /// With a pre-shared key; `None` is our address.
+    /// The member's identity for pre-shared key authentication. Defaults to the local address.
     pub member: Option<Identification>,
-    /// What a key server may call itself besides its address.
+    /// Accepted key server identities, in addition to the key server's address.
     pub key_servers: Vec<Identification>,
 }
 
@@ -69,20 +71,20 @@ impl Protocol {
     }
 }
 
-/// Waiting times of a membership. The defaults suit a group of thousands.
+/// Retry delays and jitter of a membership. The defaults suit groups with thousands of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// First wait after every key server was tried in vain; doubles from there.
+    /// Initial backoff after all key servers have failed. It doubles with each round.
     pub retry_first: Duration,
-    /// Longest wait between rounds, give or take half of it: so late are members back after a long outage.
+    /// Maximum backoff between rounds, before ±50% jitter. It bounds how long members take to
+    /// return after a long outage.
     pub retry_most: Duration,
-    /// Wait after a key server said that we are not authorised; another attempt needs a change
-    /// there.
+    /// Retry delay after an authorization failure, which only a change on the key server can fix.
     pub retry_unauthorized: Duration,
-    /// Longest random delay before registering again on a trigger that all members see at once.
+    /// Maximum random delay before re-registering on a trigger that affects all members at once.
     pub jitter: Duration,
-    /// Least time between two registrations caused by packets of unknown SAs, which anyone can
-    /// forge; doubles while it brings nothing.
+    /// Minimum interval between registrations triggered by unknown SPIs, which an attacker can
+    /// forge. It doubles while the unknown SPIs persist.
     pub unknown_spi_interval: Duration,
 }
 
@@ -103,7 +105,7 @@ pub(super) fn proposal_name(it: &gdoi::phase1::Proposal) -> String {
 }
 
 impl GroupSettings {
-    /// What we offer for registrations, the preferred one first.
+    /// Returns the names of the proposals offered for registration, in order of preference.
     pub(super) fn offered(&self) -> Vec<String> {
         match self.protocol {
             Protocol::GIkev2 => self.proposals.iter().map(ToString::to_string).collect(),
@@ -114,7 +116,7 @@ impl GroupSettings {
         }
     }
 
-    /// Whether the key server at `address` may call itself `identity`.
+    /// Returns whether `identity` is acceptable for the key server at `address`.
     pub(super) fn trusts(&self, address: SocketAddr, identity: &Identification) -> bool {
         match &self.protocol {
             Protocol::GIkev2 => {
@@ -122,7 +124,9 @@ impl GroupSettings {
                 patterns.any(|pattern| pattern.matches(identity))
             }
             Protocol::Gdoi(names) => {
-                // Behind a NAT it names an address that we do not know. The key was that of the one that we do.
+                // With a pre-shared key, accept any address identity, because a key server behind
+                // NAT presents its private address. The key already authenticates the configured
+                // address.
                 (identity.is_address() && self.gdoi_certificate.is_none())
                     || gdoi::phase1::is_address_of(identity, address.ip())
                     || names.key_servers.contains(identity)
@@ -130,7 +134,7 @@ impl GroupSettings {
         }
     }
 
-    /// A second copy of the credentials, for another IKE SA.
+    /// Returns a copy of the credentials for a new IKE SA.
     pub(super) fn duplicate_credentials(&self) -> Credentials {
         match &self.credentials {
             Credentials::PreSharedKey(key) => Credentials::PreSharedKey(key.duplicate()),

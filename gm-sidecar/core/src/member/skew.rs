@@ -1,39 +1,39 @@
-//! Notices that this member's estimate of the group's pseudotime may be wrong: authentic packets arrive outside of the time
-//! window.
+//! Detects pseudotime skew from authenticated packets that arrive outside the time window.
 //!
-//! A single sender with a wrong estimate may be that sender's affair, and replayed packets are outside of the window as well.
-//! So a key server is asked first, and seldom. When more packets are refused than accepted, and that for some time, it is
-//! our estimate that is wrong, and a registration sets it.
+//! Such packets may also be replays or come from a single skewed sender, so they first trigger only
+//! a rate-limited query to a key server. If rejected packets outnumber accepted packets for several
+//! seconds, the local estimate is wrong and the member re-registers to reset it.
 
-/// Looks, one a second, with refused packets before they count.
+/// Number of one-second samples with rejected packets before skew is reported.
 const LOOKS: u8 = 3;
 
-/// Looks between two questions at least: one sender with a wrong time must not have everybody ask all the time.
+/// Minimum number of one-second samples between pseudotime queries, so that one skewed sender
+/// cannot make all members query constantly.
 const PAUSE: u8 = 60;
 
-/// What refused packets say.
+/// The extent of pseudotime skew, as inferred from rejected packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Skew {
     None,
-    /// Some sender's time and ours are apart.
+    /// The local pseudotime differs from that of at least one sender.
     Some,
-    /// Ours is another than that of most.
+    /// The local pseudotime differs from that of most senders.
     Most,
 }
 
-/// Compares counts from one look to the next.
+/// Detects pseudotime skew by comparing successive samples of the packet counters.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct SkewWatch {
     refused: u64,
     accepted: u64,
     in_a_row: u8,
-    /// Looks with refused packets since a key server was asked.
+    /// Number of samples with rejected packets since skew was last reported.
     some: u8,
     pause: u8,
 }
 
 impl SkewWatch {
-    /// Whether a key server may be asked for another reason now; then that counts like the other questions.
+    /// Returns whether the rate limit allows a pseudotime query now. If so, starts the cooldown.
     pub(super) fn may_ask(&mut self) -> bool {
         let may = self.pause == 0;
         if may {
@@ -42,8 +42,8 @@ impl SkewWatch {
         may
     }
 
-    /// Takes in the packets refused for their pseudotime and those accepted, both since start. When it is time to do
-    /// something, it starts again.
+    /// Samples the cumulative counts of packets rejected by the time window and of accepted
+    /// packets. Restarts detection after reporting skew.
     pub(super) fn look(&mut self, refused: u64, accepted: u64) -> Skew {
         let (more_refused, more_accepted) = (
             refused.saturating_sub(self.refused),
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(watch.look(5, 0), Skew::None);
         assert_eq!(watch.look(9, 1), Skew::None);
         assert_eq!(watch.look(12, 1), Skew::Most);
-        // From the beginning again.
+        // Detection restarts after a report.
         assert_eq!(watch.look(15, 1), Skew::None);
     }
 

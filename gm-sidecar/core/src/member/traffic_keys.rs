@@ -1,9 +1,8 @@
-//! The TEKs of one group over time: current, staged, and retired ones that receivers still accept.
+//! Lifecycle of a group's TEKs: staged, active and retiring (RFC 9838 §2.4.1.4, §4.4.3.1.1).
 //!
-//! RFC 9838 §2.4.1.4, §4.4.3.1.1: a new SA is accepted at once and used for sending from its
-//! activation on; the one before it is no longer used for sending then, and is accepted for the
-//! deactivation delay more. Without a successor an SA is used to the end of its lifetime; after
-//! that there is none, and what should be encrypted is dropped.
+//! A new SA is used for receiving immediately, and for sending from its activation time. Its
+//! predecessor then stops being used for sending, but is still accepted for the deactivation delay.
+//! An SA without a successor is used until it expires, after which protected traffic is dropped.
 
 mod candidate;
 mod epoch;
@@ -24,35 +23,37 @@ use crate::data_plane::{AntiReplay, SecurityAssociation};
 use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, SenderId, Spi};
 use crate::ip::Family;
 
-/// SPIs remembered after their keys are gone.
+/// Maximum number of SPIs remembered after their keys have expired.
 const PAST_SPIS: usize = 256;
 
-/// Packets after which an SA of a single sender must have been replaced (RFC 9838 §2.6).
+/// Maximum number of packets that a single-sender SA may carry before it must be replaced
+/// (RFC 9838 §2.6).
 const MOST_PACKETS: u64 = 1 << 32;
 
-/// A rekey reaches everybody within this time.
+/// Time within which a rekey is assumed to reach all members.
 const REKEY_TIME: Duration = Duration::from_secs(2);
 
-/// What may be sealed with one TEK.
+/// The volume limit of a TEK and its usage tracking.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Volume {
-    /// Inner octets; none for no limit.
+    /// Limit in inner bytes, or `None` if unlimited.
     pub(super) limit: Option<u64>,
-    /// Thousandths of limit and packets at which the key server is told.
+    /// Soft limit at which the key server is notified, in thousandths of the byte and packet
+    /// limits.
     soft: u64,
-    /// What was sealed at the last look, and when that was.
+    /// Time and sealed byte count of the previous sample.
     seen: Option<(Instant, u64)>,
-    /// Whether it is nearly used up.
+    /// Whether the key has reached its soft limit.
     used: bool,
-    /// Whether a key server knows that.
+    /// Whether a key server has been notified that the key is nearly exhausted.
     told: bool,
 }
 
-/// What was sealed with one SA so far.
+/// Cumulative packets and bytes sealed with one SA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sealed {
     pub packets: u64,
-    /// Inner octets.
+    /// Inner bytes.
     pub octets: u64,
 }
 
@@ -66,24 +67,24 @@ struct TrafficKey {
     anti_replay: AntiReplay,
     numbers: Numbers,
     encapsulation: Encapsulation,
-    /// Whether a newer SA of its association takes its place. Else it has equals, perhaps one for each sender, and is
-    /// accepted until it is deleted or its lifetime ends (RFC 9838 §2.6).
+    /// Whether a newer SA of the same association replaces this SA. Otherwise SAs coexist, for
+    /// example one per sender, and each is accepted until it is deleted or expires (RFC 9838 §2.6).
     replaceable: bool,
     senders: Senders,
     volume: Volume,
-    /// When we got it.
+    /// Time at which the key was received.
     received: Instant,
     activate_at: Instant,
-    /// When we use it for sending, if before its time.
+    /// Time at which this member starts sending with the key, if earlier than `activate_at`.
     ahead: Option<Instant>,
-    /// Whether it is the first key of its association in a new epoch.
+    /// Whether this is the association's first key in a new epoch.
     starts_epoch: bool,
-    /// End of its lifetime.
+    /// End of the key's lifetime.
     expires: Instant,
-    /// When to register again if no successor came by then.
+    /// Time at which to re-register if no successor has arrived.
     soft: Option<Instant>,
     deleted: Option<Instant>,
-    /// No longer used for sending, whatever comes next.
+    /// Time from which the key must not be used for sending, even without a successor.
     retired: Option<Instant>,
     stop_sending_at: Instant,
     delete_at: Instant,
@@ -93,14 +94,15 @@ struct TrafficKey {
 #[derive(Default)]
 pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
-    /// What the last registration granted, for keys to come.
+    /// Sender-IDs from the latest registration, used for newly installed keys.
     senders: Senders,
-    /// SPIs that were ours, the oldest first.
+    /// SPIs of expired keys, oldest first.
     past: VecDeque<Spi>,
 }
 
 impl TrafficKey {
-    /// Keys with the same one follow each other.
+    /// Returns the association number and address family. Keys that share both replace one another
+    /// at rollover.
     fn lineage(&self) -> (u16, Family) {
         (self.association, self.family)
     }
@@ -109,32 +111,32 @@ impl TrafficKey {
         self.sends_from() <= now && now < self.stop_sending_at
     }
 
-    /// Ends it at `at`, unless it was deleted for an earlier time.
+    /// Schedules the key's deletion for `at`, unless an earlier deletion is already scheduled.
     fn delete(&mut self, at: Instant) {
         self.deleted = Some(self.deleted.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// From when on we send with it.
+    /// Returns the time at which this member starts sending with the key.
     fn sends_from(&self) -> Instant {
         self.ahead
             .map_or(self.activate_at, |at| at.min(self.activate_at))
     }
 
-    /// Whether the key lives when its activation comes.
+    /// Returns whether the key is neither retired nor scheduled for deletion before its activation.
     fn will_be_used(&self) -> bool {
         self.retired.is_none() && self.deleted.is_none_or(|at| self.activate_at < at)
     }
 }
 
 impl TrafficKeys {
-    /// Whether the SA is known with another key.
+    /// Returns whether the candidate's SPI is already installed with a different key.
     pub(super) fn contradicts(&self, candidate: &Candidate) -> bool {
         self.keys
             .iter()
             .any(|key| key.spi == candidate.0.spi && key.secret != candidate.0.secret)
     }
 
-    /// Whether this SA was forgotten for a successor that is in use.
+    /// Returns whether the candidate is an already expired SA whose successor is active.
     pub(super) fn has_left(&self, candidate: &Candidate, now: Instant) -> bool {
         let Candidate(old) = candidate;
         let succeeds = |key: &TrafficKey| {
@@ -147,14 +149,15 @@ impl TrafficKeys {
         self.keys.iter().any(|key| key.spi == spi)
     }
 
-    /// Installs an SA, or takes over new times of one that is known. Another key under its SPI takes its place at once.
+    /// Installs an SA, or updates the times of an already installed SA. A different key with the
+    /// same SPI is replaced immediately.
     pub(super) fn install(&mut self, candidate: Candidate, now: Instant) {
         let Candidate(mut new) = candidate;
         self.keys
             .retain(|key| key.spi != new.spi || key.secret == new.secret);
         match self.keys.iter_mut().find(|key| key.spi == new.spi) {
             Some(known) => {
-                // What is in use stays in use; what is staged may be called earlier or later.
+                // Only a staged key may be rescheduled. An active key keeps its activation time.
                 if known.activate_at <= now {
                     new.activate_at = known.activate_at;
                 }
@@ -174,8 +177,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Lets the keys of replaced associations go on under the new numbers. The access list names only those, and at first
-    /// their own keys are not active yet: without the old ones nothing could be sent until then.
+    /// Moves the keys of replaced associations to their new numbers.
+    ///
+    /// The access list refers only to the new numbers, whose own keys are not active yet. The old
+    /// keys keep traffic flowing until then.
     pub(super) fn renumber(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
@@ -184,17 +189,18 @@ impl TrafficKeys {
         }
     }
 
-    /// Deletes the SAs that are `meant` at `at`, unless they end before.
+    /// Schedules the SAs selected by `matches` for deletion at `at`, unless they expire earlier.
     pub(super) fn delete(&mut self, at: Instant, meant: impl Fn(Spi) -> bool) {
         for key in self.keys.iter_mut().filter(|key| meant(key.spi)) {
             key.delete(at);
         }
     }
 
-    /// Keeps only the SAs in `named` for sending; the others are accepted for `grace` more, or end at once without any.
+    /// Retires all SAs that are not in `candidates`. They are accepted for another `grace`, or
+    /// deleted immediately if `grace` is `None`.
     ///
-    /// While the policy changes, or a new epoch begins, there may be none among them that is in use: then those held so far
-    /// go on until there is, as they do with everybody.
+    /// During a policy change or at the start of an epoch, no candidate may be active yet. The
+    /// current keys then stay in use until a candidate activates, as on all other members.
     pub(super) fn retire_others(
         &mut self,
         named: &[Candidate],
@@ -219,8 +225,8 @@ impl TrafficKeys {
         }
     }
 
-    /// Whether a key server that names these SAs has missed changes of the group: one of them is deleted here, or another
-    /// one that we hold outlives them all.
+    /// Returns whether `candidates` come from a key server with stale state. That is the case if a
+    /// candidate was already deleted here, or if another installed key outlives all candidates.
     pub(super) fn outdate(&self, named: &[Candidate]) -> bool {
         let known = |spi| self.keys.iter().find(|key| key.spi == spi);
         let deleted = |spi| known(spi).map_or(self.remembers(spi), |key| key.deleted.is_some());
@@ -234,16 +240,17 @@ impl TrafficKeys {
         named.iter().any(|new| deleted(new.0.spi)) || self.keys.iter().any(outlives)
     }
 
-    /// Forgets every key and Sender-ID at once.
+    /// Removes all keys and Sender-IDs immediately.
     pub(super) fn clear(&mut self) {
         self.keys.clear();
         self.senders = Senders::default();
     }
 
-    /// Works out who follows whom. Call after every change.
+    /// Orders the keys and recomputes when each stops being used for sending and is deleted. Call
+    /// after every change.
     pub(super) fn settle(&mut self, deactivation_delay: Option<Duration>) {
         self.retire_overtaken(deactivation_delay.unwrap_or_default());
-        // Of keys that came together, without times of their own to begin, the one that lives longest is the newest.
+        // Among keys with the same activation time, treat the key that expires last as the newest.
         self.keys
             .sort_by_key(|key| (key.lineage(), key.activate_at, key.expires, key.spi));
         for index in 0..self.keys.len() {
@@ -263,7 +270,7 @@ impl TrafficKeys {
         }
     }
 
-    /// Moves what is still to come: it was counted from a wrong estimate of the group's time.
+    /// Shifts all future key deadlines by a pseudotime correction.
     pub(super) fn correct(&mut self, correction: Correction, now: Instant) {
         for key in &mut self.keys {
             let times = [&mut key.activate_at, &mut key.expires].into_iter();
@@ -272,13 +279,13 @@ impl TrafficKeys {
         }
     }
 
-    /// Whether any key is used with a time window.
+    /// Returns whether any key uses time-based anti-replay.
     pub(super) fn uses_time(&self) -> bool {
         let mut keys = self.keys.iter();
         keys.any(|key| key.anti_replay.time_window.is_some())
     }
 
-    /// Drops and wipes keys whose time is over; `true` when there were any.
+    /// Removes and zeroizes expired keys. Returns whether any key was removed.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         let over = self.keys.extract_if(.., |key| now >= key.delete_at);
         let before = self.past.len();
@@ -290,17 +297,19 @@ impl TrafficKeys {
         expired
     }
 
-    /// Whether an SA of the past had this SPI: whoever still uses it missed something, not we.
+    /// Returns whether `spi` belongs to a recently expired SA. If a peer still uses such an SPI,
+    /// the peer has missed a rekey.
     pub(super) fn remembers(&self, spi: Spi) -> bool {
         self.past.contains(&spi)
     }
 
-    /// When [`TrafficKeys::expire`] has something to do.
+    /// Returns the next time at which [`TrafficKeys::expire`] removes a key.
     pub(super) fn next_end(&self) -> Option<Instant> {
         self.keys.iter().map(|key| key.delete_at).min()
     }
 
-    /// From when on an association has keys to send with; `None` when it has none.
+    /// Returns the earliest time at which the association has a key for sending, or `None` if it
+    /// has no such key.
     pub(super) fn in_use_since(&self, association: u16, family: Family) -> Option<Instant> {
         self.keys
             .iter()
@@ -310,7 +319,8 @@ impl TrafficKeys {
             .min()
     }
 
-    /// When a registration is due because some association's last key has no successor.
+    /// Returns the earliest soft expiry among keys without a successor. The member re-registers at
+    /// that time.
     pub(super) fn soft_expiry(&self) -> Option<Instant> {
         let is_last = |key: &&TrafficKey| {
             let mut others = self.keys.iter();
@@ -320,7 +330,7 @@ impl TrafficKeys {
         last.filter_map(|key| key.soft).min()
     }
 
-    /// Whether a key can be used for sending at `now`.
+    /// Returns whether any key is usable for sending at `now`.
     pub(super) fn has_active(&self, now: Instant) -> bool {
         self.keys.iter().any(|key| key.is_active(now))
     }
@@ -329,7 +339,7 @@ impl TrafficKeys {
         self.keys.is_empty()
     }
 
-    /// The state of every key at `now`.
+    /// Returns the status of every key at `now`.
     pub(super) fn status(&self, now: Instant) -> Vec<TrafficKeyReport> {
         let until = |at: Instant| at.saturating_duration_since(now).as_secs_f64();
         let milliseconds = |window: Duration| u64::try_from(window.as_millis()).ok();
@@ -354,7 +364,8 @@ impl TrafficKeys {
         self.keys.iter().map(status).collect()
     }
 
-    /// The SAs as the packet path wants them. Where senders cannot be told apart, the window per sender is off.
+    /// Returns the SAs for the packet path. Disables the per-sender replay window if senders cannot
+    /// be distinguished.
     pub(super) fn associations(&self, group: usize) -> Vec<Arc<SecurityAssociation>> {
         self.keys
             .iter()
@@ -386,13 +397,15 @@ impl TrafficKeys {
     }
 }
 
-/// What one registration granted. Nobody else has these Sender-IDs under the keys that it named and under those that rekeys
-/// bring after it. Under others they may be somebody's: in a new epoch the key servers grant them again from the first,
-/// while keys of the epoch before may still be in use (RFC 9838 §2.5).
+/// The Sender-IDs granted by one registration.
+///
+/// They are unique only for the keys of that registration and of subsequent rekeys. With older keys
+/// they may belong to another member: key servers restart Sender-ID allocation in each epoch, while
+/// the previous epoch's keys may still be in use (RFC 9838 §2.5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Senders {
-    /// One for each queue of the packet path.
+    /// One Sender-ID per queue of the packet path.
     pub(super) ids: Vec<SenderId>,
-    /// Bits of a Sender-ID in the IV; without them senders cannot be told apart.
+    /// Width of the Sender-ID field in the IV. If `None`, senders cannot be distinguished.
     pub(super) bits: Option<u8>,
 }

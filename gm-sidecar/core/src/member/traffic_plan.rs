@@ -1,36 +1,37 @@
-//! What the kernel must do with packets of the protected interfaces, as plain data.
+//! The policy that the kernel must enforce on protected interfaces, as plain data.
 //!
-//! The guard (kernel firewall rules) and the routing are two readings of one [`TrafficPlan`], so they can never disagree
-//! about a flow. The plan holds no key and says nothing about how a packet is encrypted.
+//! Firewall rules and routes are both derived from one [`TrafficPlan`], so they always agree about
+//! a flow. The plan contains no keys or cipher settings.
 
 use crate::spd::Selector;
 
-/// What an entry of the merged list asks for.
+/// The action of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Treatment {
-    /// The flow travels unencrypted (the group's Deny, or a local bypass).
+    /// The flow is not encrypted, because of a group Deny rule or a local bypass.
     Clear,
-    /// The flow is the group's: it must never be seen unencrypted.
+    /// The flow is protected by a group.
     Protect {
-        /// Packets we send are encrypted; a clear one is dropped. False when the group or the member only receives
-        /// (migration): then the flow is sent unencrypted.
+        /// Whether outbound packets are encrypted and outbound plaintext is dropped. False if the
+        /// group or member is receive-only (during migration), in which case the flow is sent as
+        /// plaintext.
         outbound: bool,
-        /// A packet that arrives unencrypted is dropped. False when clear is still accepted.
+        /// Whether inbound plaintext is dropped.
         inbound: bool,
     },
 }
 
-/// Where an entry came from.
+/// The list that a plan entry comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The member's own bypass list, written from the member's point of view: an arriving packet
-    /// is compared with source and destination exchanged.
+    /// The local bypass list. Its selectors describe outbound packets, so inbound packets are
+    /// matched with source and destination swapped.
     Local,
-    /// The access list of the group with this group identification number.
+    /// The access list of the group with this ID.
     Group(u32),
 }
 
-/// One entry of the merged list.
+/// An entry in the merged access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanEntry {
     pub origin: Origin,
@@ -41,25 +42,26 @@ pub struct PlanEntry {
 /// The merged policy of all groups of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrafficPlan {
-    /// Everything not explicitly allowed is dropped, because at least one group has never been
-    /// registered and the member fails closed.
+    /// Whether fail-close is active because a group has never been registered. All traffic that is
+    /// not explicitly allowed is then dropped.
     pub closed: bool,
-    /// What no entry decides goes unencrypted although a group may protect it, because at least one group has never been
-    /// registered, and the member fails open or was running when the group was added.
+    /// Whether unmatched traffic passes unencrypted although a never-registered group might protect
+    /// it. This happens if the member fails open, or if the group was added at runtime.
     pub exposed: bool,
-    /// Flows that go unencrypted while `closed`, from the member's point of view.
+    /// Flows that may pass unencrypted while `closed` is set, with this member as the source.
     pub allow_clear: Vec<Selector>,
-    /// The list: local bypass first, then each group's access list; first match wins.
+    /// The merged access list: local bypass entries, then each group's list. The first match wins.
     pub entries: Vec<PlanEntry>,
-    /// Flows that others may encrypt already, or still, although no entry names them. Their encrypted packets are to reach
-    /// us; whether one may be clear does not depend on them.
+    /// Flows without an entry that peers may encrypt during an access list transition. Their ESP
+    /// packets must reach the member. This list does not affect whether plaintext is allowed.
     pub received: Vec<Selector>,
 }
 
 impl TrafficPlan {
-    /// The plan before any registration.
+    /// Returns the plan that applies before the first registration.
     ///
-    /// With `closed`, everything but `allow_clear` is dropped; otherwise nothing is.
+    /// If `closed` is set, it drops everything except `allow_plaintext`. Otherwise it drops
+    /// nothing.
     pub fn before_registration(closed: bool, allow_clear: Vec<Selector>) -> Self {
         Self {
             closed,
@@ -70,9 +72,10 @@ impl TrafficPlan {
         }
     }
 
-    /// Entries that send packets into the data path or past it, in order: what routing needs.
+    /// Returns the entries in order as `(encrypt, selector)` pairs, for routing into or around the
+    /// data path.
     ///
-    /// A flow that is only received encrypted is sent unencrypted, so here it counts as clear.
+    /// Receive-only flows are sent as plaintext, so `encrypt` is false for them.
     pub fn outbound(&self) -> impl Iterator<Item = (bool, &Selector)> {
         self.entries.iter().map(|entry| {
             let protect = match entry.treatment {
@@ -83,13 +86,13 @@ impl TrafficPlan {
         })
     }
 
-    /// Whether `next` may follow a little later: both drop everything but the same flows, so nothing goes unencrypted
-    /// meanwhile that may not.
+    /// Returns whether applying `next` can safely be delayed. That is the case if both plans fail
+    /// closed with the same plaintext exceptions.
     pub fn may_outlast(&self, next: &Self) -> bool {
         self.closed && next.closed && self.allow_clear == next.allow_clear
     }
 
-    /// Whether flows that are sent encrypted now may be sent unencrypted when `next` follows.
+    /// Returns whether `next` may send any flow as plaintext that this plan encrypts.
     pub fn loosens(&self, next: &Self) -> bool {
         let left_out = |flow: &Selector| !next.sent(true).any(|other| other.covers(flow));
         let taken_out = |flow: &Selector| {
@@ -101,14 +104,15 @@ impl TrafficPlan {
         self.sent(true).any(left_out) || next.sent(false).any(taken_out)
     }
 
-    /// Selectors of the entries that are sent encrypted, or of those that are sent unencrypted.
+    /// Returns the selectors of the flows that are sent encrypted or, if `encrypted` is false, as
+    /// plaintext.
     fn sent(&self, encrypted: bool) -> impl Iterator<Item = &Selector> {
         self.outbound()
             .filter(move |(protect, _)| *protect == encrypted)
             .map(|(_, selector)| selector)
     }
 
-    /// Returns the numbers of the groups that have a rule between members.
+    /// Returns the IDs of the groups that have a member-to-member rule.
     pub fn roster_groups(&self) -> impl Iterator<Item = u32> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| match entry.origin {
@@ -117,7 +121,7 @@ impl TrafficPlan {
         })
     }
 
-    /// Selectors of protected flows, whether sent or received.
+    /// Returns the selectors of all flows that are protected in either direction.
     pub fn protected(&self) -> impl Iterator<Item = &Selector> {
         self.entries
             .iter()

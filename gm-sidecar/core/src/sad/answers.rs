@@ -1,4 +1,4 @@
-//! Answers to senders of too large packets, few enough not to flood them.
+//! Rate-limited ICMP "packet too big" errors for senders of oversized packets.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +7,14 @@ use crate::ip::Family;
 use crate::ip::header::Header;
 use crate::ip::icmp;
 
-/// IPv6 packets up to this size always pass (RFC 8200 §5), whatever the path and our headers leave.
+/// The IPv6 minimum MTU (RFC 8200 §5). Inner packets up to this size are always carried, regardless
+/// of path MTU and ESP overhead.
 pub(super) const IPV6_ALWAYS: usize = 1280;
-/// Answers at most, in [`PERIOD`].
+/// Maximum number of ICMP errors per [`RATE_LIMIT_INTERVAL`].
 const ANSWERS: u32 = 100;
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// What is left to say in this period, and room to write it.
+/// Rate limiter and scratch buffer for ICMP errors.
 pub(super) struct Answers {
     since: Option<Instant>,
     count: u32,
@@ -29,7 +30,8 @@ impl Answers {
         }
     }
 
-    /// Tells the sender of `packet` that the path carries inner packets of `largest` octets.
+    /// Reports the inner `mtu` to the sender of `packet` in an ICMP error, unless the rate limit is
+    /// exceeded.
     pub(super) fn too_big(
         &mut self,
         packet: &[u8],

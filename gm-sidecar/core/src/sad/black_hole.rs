@@ -1,52 +1,55 @@
-//! Paths that swallow large packets and tell nobody.
+//! Detection of path MTU black holes: paths that drop large packets without sending an ICMP error.
 //!
-//! Only a TCP sender notices: what it sends again and again did not get there. When it sends the same large segment a third
-//! time with nothing else in between, that segment goes in pieces, which TCP does not mind. If they get there, the sender goes
-//! on with its next large segments; when it falls silent over these as well, the path carries the pieces and nothing larger.
-//! After an outage large segments get through again as small ones do, so that it is not taken for such a path.
+//! The only symptom is TCP retransmission. When a flow sends the same large segment a third time in
+//! a row, the segment is split into smaller segments. If these arrive, the sender continues with
+//! further large segments. If it then stalls again, the smaller size is recorded as the path MTU.
+//! An outage is not mistaken for a black hole, because large segments pass again once it ends.
 //!
-//! A flow whose segments get there costs one look at its place in a small table.
+//! A healthy flow costs one lookup in a small table per packet.
 
 use std::time::{Duration, Instant};
 
 use crate::ip::Family;
 use crate::ip::header::{Fragment, Header};
 
-/// Octets of TCP payload, or of a packet, that every path is taken to carry: smaller ones are not watched.
+/// Size in bytes of a packet or TCP payload that every path is assumed to carry. Smaller packets
+/// are not tracked.
 pub(super) const LARGE: usize = 1100;
-/// Octets of the outer packets in which a stuck segment is tried, one size after the other. Behind the first, inner IPv6
-/// packets of 1280 octets still fit whole.
+/// Outer packet sizes that are tried in turn for a stalled segment. The first size still fits a
+/// 1280-byte inner IPv6 packet.
 const SIZES: [u16; 3] = [1376, 1280, 576];
-/// The least one for IPv6 (RFC 8200 §5).
+/// Smallest probe size for IPv6 (RFC 8200 §5).
 const LEAST_V6: u16 = 1280;
-/// Flows watched at once; a power of two.
+/// Number of slots in the flow table. A power of two.
 const FLOWS: usize = 128;
-/// What is sent again sooner than this was not sent by a timer: single losses are mended so, and say nothing about sizes.
+/// Minimum idle time for a retransmission to count as a timeout. Faster retransmissions repair
+/// isolated losses and do not indicate an MTU problem.
 const SOONEST_TIMER: Duration = Duration::from_millis(20);
-/// How long a flow that sends something again keeps its place from others.
+/// How long a retransmitting flow is protected from losing its slot to another flow.
 const KEPT: Duration = Duration::from_secs(4);
 
-/// What is to be done with a segment.
+/// The black hole detector's decision for a TCP segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Advice {
     Whole,
-    /// Send it in outer packets of at most so many octets.
+    /// Split the segment into outer packets of at most this many bytes.
     InPieces(u16),
-    /// The path carries outer packets of at most so many octets.
+    /// Record this outer packet size as the path MTU.
     Learn(u16),
 }
 
-/// The part of a TCP stream that a packet carries.
+/// The TCP sequence number range of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Segment {
-    /// Sequence number of its first octet.
+    /// Sequence number of the first payload byte.
     pub(super) start: u32,
-    /// Sequence number after its last.
+    /// Sequence number following the last payload byte.
     pub(super) end: u32,
 }
 
 impl Segment {
-    /// Reads a packet of TCP; `None` for a fragment.
+    /// Parses the sequence number range of a TCP packet. Returns `None` if the packet is a fragment
+    /// or truncated.
     #[inline]
     pub(super) fn read(packet: &[u8], header: &Header) -> Option<Self> {
         let transport: &[u8; 13] = packet.get(header.header_length..)?.first_chunk()?;
@@ -63,19 +66,20 @@ impl Segment {
 #[derive(Debug, Clone, Copy)]
 struct Watched {
     flow: u64,
-    /// Sequence number after the highest octet sent.
+    /// Sequence number following the highest byte sent.
     next: u32,
-    /// Start of the segment sent again last.
+    /// Sequence number of the most recently retransmitted segment.
     stuck: u32,
-    /// How often that was sent again, with nothing else in between.
+    /// Number of consecutive retransmissions of the stalled segment.
     repeats: u8,
-    /// Size of the pieces in which it went last; 0 for whole.
+    /// Outer packet size into which the stalled segment was last split, or 0 if it was sent whole.
     tried: u16,
-    /// Size of pieces that got there, and when that was seen.
+    /// The probe size that reached the peer, and when that was observed.
     passed: Option<(u16, Instant)>,
-    /// When the flow last sent something large.
+    /// Time of the flow's last large segment.
     at: Instant,
-    /// How long it was silent before it sent the same segment a third time.
+    /// The flow's idle time before the second retransmission, which approximates its retransmission
+    /// timeout.
     silence: Duration,
 }
 
@@ -86,7 +90,8 @@ impl Stalls {
         Self(Box::new([None; FLOWS]))
     }
 
-    /// Takes note of a large segment of a flow, given by its hash, on a path that is taken to carry `outer` octets.
+    /// Records a large segment of the flow with hash `flow` and decides how to send it. `path`
+    /// holds the address family and the current outer MTU.
     #[inline]
     pub(super) fn look(
         &mut self,
@@ -108,7 +113,7 @@ impl Stalls {
     }
 }
 
-/// A flow that is not watched yet, a gap, or something sent again.
+/// Handles a new flow, a sequence gap or a retransmission.
 #[cold]
 fn unusual(
     place: &mut Option<Watched>,
@@ -174,7 +179,8 @@ fn unusual(
     }
 }
 
-/// The size after `tried` that is smaller than the path's; 0, for whole, after the last.
+/// Returns the next probe size below `tried` and the path MTU. After the last size, returns 0 to
+/// send the segment whole.
 fn next_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
     let least = match family {
         Family::V4 => 0,
@@ -185,7 +191,8 @@ fn next_size(tried: u16, (family, outer): (Family, u16)) -> u16 {
     SIZES.into_iter().find(fits).unwrap_or(0)
 }
 
-/// Whether one sequence number comes before another (RFC 9293 §3.4).
+/// Returns whether the first TCP sequence number precedes the second, allowing for wraparound
+/// (RFC 9293 §3.4).
 fn is_before(one: u32, other: u32) -> bool {
     one.wrapping_sub(other).cast_signed() < 0
 }
@@ -197,7 +204,7 @@ mod tests {
     const PATH: (Family, u16) = (Family::V4, 1500);
     const SIZE: u32 = 1400;
 
-    /// A TCP sender with the timers of Linux, over a path of 5 ms.
+    /// A simulated TCP sender with Linux's timers, on a path with a 5 ms delay.
     struct Sender {
         stalls: Stalls,
         now: Instant,
@@ -215,10 +222,10 @@ mod tests {
             sender
         }
 
-        /// Sends segment `number` after some milliseconds.
+        /// Advances the clock by `after` milliseconds and sends segment `number`.
         fn send(&mut self, after: u64, number: u32) -> Advice {
             self.now += Duration::from_millis(after);
-            // It begins just before the numbers wrap.
+            // Start just before the sequence numbers wrap around.
             let start = (number * SIZE).wrapping_sub(3 * SIZE);
             let segment = Segment {
                 start,
@@ -234,7 +241,7 @@ mod tests {
         assert_eq!(sender.send(15, 9), Advice::Whole, "tail loss probe");
         assert_eq!(sender.send(200, 0), Advice::Whole, "first timeout");
         assert_eq!(sender.send(400, 0), Advice::InPieces(1376), "second");
-        // They get there. New data goes first, to see whether the timeout was wrong.
+        // The smaller segments arrive. TCP then sends new data first, to detect a spurious timeout.
         assert_eq!(sender.send(5, 10), Advice::Whole);
         assert_eq!(sender.send(205, 1), Advice::Learn(1376));
     }
@@ -263,7 +270,8 @@ mod tests {
         let mut sender = Sender::new();
         sender.send(200, 0);
         assert_eq!(sender.send(400, 0), Advice::InPieces(1376));
-        // The path is back: new data gets there, and what it lacks is sent again at once.
+        // The outage ends: new data arrives, and the missing segments are retransmitted
+        // immediately.
         assert_eq!(sender.send(5, 10), Advice::Whole);
         for number in 1..10 {
             assert_eq!(sender.send(5, number), Advice::Whole, "{number}");
@@ -271,7 +279,7 @@ mod tests {
         for number in 11..1000 {
             assert_eq!(sender.send(5, number), Advice::Whole, "{number}");
         }
-        // Much later a single timeout says nothing.
+        // A single timeout much later does not lower the MTU.
         assert_eq!(sender.send(200, 999), Advice::Whole);
     }
 

@@ -1,23 +1,22 @@
-//! Sealed packets on their way to one system call.
+//! Batching of sealed packets, so that one system call sends many.
 //!
-//! A *burst* is a run of packets that go the same way, lie one after the other and are of one
-//! size, but perhaps for the last. Several bursts are open at once, so that small packets to many
-//! members, one after the other, still leave in bursts. Packets that go the same way keep their
-//! order: they are in one burst, and a burst that takes no more leaves before another is opened
-//! for its route.
+//! A *burst* is a GSO batch: contiguous packets with the same route and size, of which only the
+//! last may be shorter. Several bursts are open at once, so interleaved small packets to many
+//! members are still batched. Packets on one route stay in order, because a full burst is sent
+//! before another is opened for that route.
 
 use super::Route;
 
-/// Packets of one burst at most: what the kernel takes as one segmented datagram.
+/// Maximum number of packets per burst: the kernel's UDP GSO segment limit.
 pub const MOST_SEGMENTS: usize = 64;
-/// Octets of one burst of several packets at most: those of a UDP datagram over IPv4.
+/// Maximum size of a multi-packet burst: the largest UDP payload over IPv4.
 const MOST_OCTETS: usize = 65_507;
-/// Octets of one packet at most: those of any IP packet.
+/// Size of a burst's buffer, which must hold the largest IP packet.
 const ROOM: usize = 65_535;
-/// Packets that board before every open burst leaves: a packet that waited while thousands were
-/// sealed and sent would be left of its receivers' replay windows.
+/// Number of packets after which all open bursts are flushed. A packet that waited while thousands
+/// of later packets were sent would fall behind the receivers' replay windows.
 const MOST_WAITING: usize = 512;
-/// Bursts open at once.
+/// Maximum number of simultaneously open bursts.
 const MOST_BURSTS: usize = 8;
 
 pub(super) struct Burst {
@@ -25,7 +24,8 @@ pub(super) struct Burst {
     length: usize,
     segment: usize,
     count: usize,
-    /// A shorter packet, or one that travels alone, ended the burst.
+    /// Whether the burst accepts no more packets, because its last packet was short or must be sent
+    /// on its own.
     closed: bool,
     route: Option<Route>,
     inner_octets: u64,
@@ -51,7 +51,7 @@ impl Burst {
             && self.length + length <= MOST_OCTETS
     }
 
-    /// Where it goes; `None` when it is empty.
+    /// Returns the burst's route, or `None` if the burst is empty.
     pub(super) fn route(&self) -> Option<&Route> {
         self.route.as_ref()
     }
@@ -60,7 +60,7 @@ impl Burst {
         &self.octets[..self.length]
     }
 
-    /// Octets of each packet but perhaps the last.
+    /// Returns the size in bytes of each packet. The last packet may be shorter.
     pub(super) fn segment(&self) -> usize {
         self.segment
     }
@@ -69,12 +69,12 @@ impl Burst {
         self.count as u64
     }
 
-    /// Octets of the inner packets.
+    /// Returns the total size of the inner packets in bytes.
     pub(super) fn inner_octets(&self) -> u64 {
         self.inner_octets
     }
 
-    /// Forgets what was sent.
+    /// Empties the burst for reuse.
     pub(super) fn clear(&mut self) {
         self.route = None;
         self.length = 0;
@@ -83,7 +83,7 @@ impl Burst {
         self.inner_octets = 0;
     }
 
-    /// Room of exactly `length` octets behind the last packet.
+    /// Appends a packet of `length` bytes and returns its buffer.
     pub(super) fn slot(&mut self, length: usize, inner: usize) -> &mut [u8] {
         if self.count == 0 {
             self.segment = length;
@@ -100,11 +100,11 @@ impl Burst {
 
 pub(super) struct Bursts {
     bursts: Vec<Burst>,
-    /// The burst used last: most packets continue it.
+    /// Index of the most recently used burst, which most packets are appended to.
     recent: usize,
-    /// The burst that leaves next when all are in use.
+    /// Index of the burst to flush next when all bursts are in use.
     oldest: usize,
-    /// Packets boarded since all bursts left.
+    /// Number of packets added since the last full flush.
     boarded: usize,
 }
 
@@ -118,7 +118,8 @@ impl Bursts {
         }
     }
 
-    /// The burst for the next packet of a route. Whatever must leave first is given to `send`.
+    /// Returns a burst with space for a packet of `length` bytes on `route`. Calls `send` for any
+    /// bursts that must be flushed first.
     pub(super) fn board(
         &mut self,
         route: &Route,
@@ -162,7 +163,7 @@ impl Bursts {
         place
     }
 
-    /// Gives every burst to `send`.
+    /// Passes every non-empty burst to `send` and clears it.
     pub(super) fn leave(&mut self, mut send: impl FnMut(&mut Burst)) {
         for burst in self.bursts.iter_mut().filter(|burst| burst.route.is_some()) {
             send(burst);

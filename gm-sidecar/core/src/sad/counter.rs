@@ -1,8 +1,8 @@
-//! Counters that outlive data planes: IVs above all.
+//! IV and traffic counters that survive data plane updates.
 //!
-//! Two packets under one key with one IV would give the key away, so a counter belongs to the pair
-//! of key and Sender-ID for the life of the process. Whoever installs that pair again, in whatever
-//! data plane, under whatever SPI, gets the same counter.
+//! Reusing an IV with the same key would compromise the key. Each pair of key and Sender-ID
+//! therefore has one counter for the lifetime of the process. Reinstalling the pair yields the same
+//! counter, regardless of data plane or SPI.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,14 +13,14 @@ use crate::esp::KeyFingerprint;
 use crate::esp::iv::IvFormat;
 use crate::esp::{Numbers, SenderId};
 
-/// The counter of one Sender-ID under one key.
+/// The IV counter of one Sender-ID and key.
 #[derive(Debug)]
 pub struct SenderCounter {
     next: AtomicU64,
     last: u64,
 }
 
-/// No counter is left: this Sender-ID must not seal with this key again.
+/// The IV counter is exhausted. This Sender-ID must not seal with this key again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the sender's counter under this key is used up")]
 pub struct Exhausted;
@@ -33,22 +33,22 @@ impl SenderCounter {
         }
     }
 
-    /// Takes `count` numbers nobody had before and nobody gets again.
-    /// Fails when fewer are left; then none is taken.
+    /// Atomically reserves `count` unused counter values. Fails without reserving any if too few
+    /// remain.
     #[inline]
     pub fn reserve(&self, count: usize) -> Result<Range<u64>, Exhausted> {
         let count = u64::try_from(count).map_err(|_| Exhausted)?;
         let first = self
             .next
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| {
-                // The largest number stays unused so that the sum cannot wrap.
+                // Leave the maximum value unused, so that the end of the range cannot wrap.
                 next.checked_add(count).filter(|&end| end <= self.last)
             })
             .map_err(|_| Exhausted)?;
         Ok(first..first + count)
     }
 
-    /// How many numbers are left.
+    /// Returns the number of unused counter values.
     pub fn left(&self) -> u64 {
         self.last.saturating_sub(self.next.load(Ordering::Relaxed))
     }
@@ -84,31 +84,32 @@ impl TrafficCounters {
     }
 }
 
-/// What was carried under one key, or by one queue since start.
+/// Cumulative traffic of one key or one queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Packets sealed.
     pub sent_packets: u64,
-    /// Octets of the inner packets among them.
+    /// Inner bytes of the sealed packets.
     pub sent_octets: u64,
     /// Packets opened and accepted.
     pub received_packets: u64,
-    /// Octets of the inner packets among them.
+    /// Inner bytes of the accepted packets.
     pub received_octets: u64,
 }
 
-/// Every counter this process ever handed out. It only grows: by a few dozen octets for each key.
+/// All counters created by this process. Entries are never removed, and each key adds a few dozen
+/// bytes.
 #[derive(Debug, Default)]
 pub struct Registry {
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
-    /// Of keys whose sequence numbers count up whatever the Sender-ID is.
+    /// Counters of keys with sequential numbering, shared by all Sender-IDs.
     sequences: BTreeMap<KeyFingerprint, Arc<SenderCounter>>,
     totals: BTreeMap<KeyFingerprint, Arc<TrafficCounters>>,
 }
 
 impl Registry {
-    /// The counter of this key and Sender-ID. The narrower of two formats wins: a key's IV format
-    /// cannot change. Nor can the way it counts: a pair that had a counter of its own keeps it.
+    /// Returns the IV counter for this key and Sender-ID, creating it if necessary. An existing
+    /// counter keeps the IV format limit and numbering scheme that it was created with.
     pub fn sender(
         &mut self,
         key: KeyFingerprint,
@@ -119,7 +120,7 @@ impl Registry {
         let new = || match numbers {
             Numbers::PerSender => Arc::new(SenderCounter::new(format.last_counter())),
             Numbers::Sequential => {
-                // It must not cycle, and sequence numbers have 32 bits.
+                // The 32-bit ESP sequence number must not wrap.
                 let last = format.last_counter().min(u32::MAX.into());
                 let counter = self.sequences.entry(key);
                 Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(last))))
@@ -222,7 +223,7 @@ mod tests {
             |sender, numbers| registry.sender(key, SenderId(sender), format(24), numbers);
         assert_eq!(counter(5, Sequential).reserve(10), Ok(1..11));
         assert_eq!(counter(6, Sequential).reserve(1), Ok(11..12));
-        // Whatever a policy says later, no IV is used twice.
+        // No IV is reused even if a later policy changes the numbering scheme.
         assert_eq!(counter(6, PerSender).reserve(1), Ok(12..13));
         assert_eq!(counter(7, PerSender).reserve(1), Ok(1..2));
         assert_eq!(counter(7, Sequential).reserve(1), Ok(2..3));

@@ -1,4 +1,4 @@
-//! From the wire to the TUN: SA, replay, open, selectors.
+//! Inbound packet processing: SA lookup, replay check, decryption and selector check.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::ip::header::Header;
 use crate::offenders::{Offence, Offender};
 use crate::spd::{FlowCache, Verdict};
 
-/// A packet that may not pass.
+/// Details of a dropped inbound packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refused {
     pub reason: DropReason,
-    /// The SPI it had, when it was long enough to have one.
+    /// The packet's SPI, if its ESP header could be parsed.
     pub spi: Option<Spi>,
-    /// Whose it was, when anti-replay refused it and it was authentic. Of a flood of repeated packets only some are looked
-    /// into.
+    /// The sender, if the packet was authentic but failed an anti-replay check. During a replay
+    /// flood, only some packets are attributed.
     pub offender: Option<Offender>,
 }
 
@@ -32,15 +32,15 @@ pub struct Inbound {
     windows: Arc<ReplayWindows>,
     queue: usize,
     verdicts: FlowCache<(u16, Verdict)>,
-    /// Whether multicast may come in a packet addressed to us alone.
+    /// Whether to accept multicast inner packets inside unicast ESP packets.
     copies: bool,
     tally: Option<Tally>,
     opening: Opening,
-    /// Goes with the answer about the packet at hand.
+    /// The offender to report if the current packet is rejected.
     offender: Option<Offender>,
 }
 
-/// What was accepted of one SA since its counters were last told.
+/// Traffic accepted on one SA but not yet added to its shared counters.
 struct Tally {
     counters: Arc<TrafficCounters>,
     packets: u64,
@@ -48,12 +48,12 @@ struct Tally {
 }
 
 impl Inbound {
-    /// A receiving half that remembers at most `senders` replay windows.
+    /// Creates the inbound path for a single queue, with at most `senders` replay windows.
     pub fn new(senders: usize) -> Self {
         Self::on_queue(Arc::new(ReplayWindows::new(senders, Queues::ONE)), 0)
     }
 
-    /// The receiving half of one of several queues that share `windows`.
+    /// Creates the inbound path for one of several queues that share `windows`.
     pub fn on_queue(windows: Arc<ReplayWindows>, queue: usize) -> Self {
         Self {
             windows,
@@ -66,22 +66,24 @@ impl Inbound {
         }
     }
 
-    /// Whether a multicast packet may come in an ESP packet with a unicast destination: a copy that its sender made
-    /// because the network carries no multicast. Without it such packets are dropped, since the outer destination
-    /// differs from the inner one (RFC 5374 §3.1, address preservation).
+    /// Sets whether to accept multicast packets inside ESP packets with a unicast destination.
+    ///
+    /// Senders replicate multicast this way when the network does not support it. By default such
+    /// packets are dropped, because the outer and inner destinations differ (RFC 5374 §3.1, address
+    /// preservation).
     pub fn accept_copies(&mut self, copies: bool) {
         self.copies = copies;
     }
 
-    /// Forgets the replay windows of SAs that are not installed any more. A key never comes back under its old SPI, so
-    /// nothing forgotten can be repeated.
+    /// Removes the replay windows of SAs that are no longer installed. This does not enable
+    /// replays, because a key is never reinstalled under its old SPI.
     pub fn retain(&mut self, installed: &Installed) {
         self.windows
             .retain(self.queue, |owner| installed.has_windows_of(owner));
     }
 
-    /// Adds what was accepted to the counters of the SAs. Due after every batch: other threads count there as well, so it is
-    /// not done for each packet.
+    /// Adds the accepted traffic to the SAs' shared counters. Call after every batch. Updates are
+    /// batched because other threads write to the same counters.
     pub fn tell_counters(&mut self) {
         if let Some(tally) = self.tally.take() {
             tally.counters.add_received(tally.packets, tally.octets);
@@ -105,7 +107,7 @@ impl Inbound {
         }
     }
 
-    /// Opens one ESP packet in place and answers where in it the inner packet lies.
+    /// Opens one ESP packet in place and returns the byte range of the inner packet.
     #[inline]
     pub fn handle(
         &mut self,
@@ -148,7 +150,8 @@ impl Inbound {
         if sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
         }
-        // The numbers of a single sender go on when it gets another Sender-ID.
+        // Sequential SAs use one replay window, because the sequence numbers continue when the
+        // Sender-ID changes.
         let (window_of, number) = match sa.numbers {
             Numbers::PerSender => (sender, counter),
             Numbers::Sequential => (SenderId(0), envelope.sequence().into()),
@@ -196,7 +199,7 @@ impl Inbound {
                 return Err(DropReason::OutsideTimeWindow);
             }
         }
-        // Only now is the counter authentic.
+        // Update the replay window only now that the counter is authenticated.
         let repeated = replay
             .as_mut()
             .is_some_and(|replay| !replay.accept(sa.windows, window_of, number));
@@ -222,11 +225,12 @@ impl Inbound {
             congestion::set(inner, field);
         }
         self.count(sa, header.total_length as u64);
-        // What follows the inner packet is traffic flow confidentiality padding (RFC 4303 §2.7).
+        // Strip any traffic flow confidentiality padding after the inner packet (RFC 4303 §2.7).
         Ok(opened.inner.start..opened.inner.start + header.total_length)
     }
 
-    /// The sender's list must have put the packet on this SA (RFC 4301 §5.2 step 4).
+    /// Checks that the access list maps the inner flow to the SA that carried it (RFC 4301 §5.2
+    /// step 4).
     fn check_selectors(
         &mut self,
         installed: &Installed,
@@ -246,8 +250,8 @@ impl Inbound {
     }
 }
 
-/// The SA of an SPI. Groups choose their SPIs apart from each other: when two collide, the outer addresses, which
-/// are the inner ones, say whose packet it is.
+/// Finds the SA for `spi`. Groups allocate SPIs independently, so a collision is resolved by
+/// matching the outer addresses, which equal the inner addresses, against each group's rules.
 fn choose<'i>(
     installed: &'i Installed,
     outer: &Outer,

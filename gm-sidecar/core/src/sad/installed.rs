@@ -1,4 +1,4 @@
-//! A data plane in the form the packet threads read.
+//! A data plane compiled for the packet threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,54 +12,55 @@ use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::spd::{AccessList, Verdict};
 
-/// Below it the kernel takes IPv6 away from a device, and then refuses the routes to it. What does not fit the path is
-/// sent in fragments or answered as too big.
+/// Minimum MTU of the TUN device. Below 1280, the kernel disables IPv6 on the device and rejects
+/// IPv6 routes to it. Packets that exceed the path MTU are fragmented or trigger an ICMP error.
 const LEAST_TUN_MTU: u16 = 1280;
 
-/// Why a data plane was refused; the one installed before stays in force.
+/// The reason that a data plane was rejected. The previous data plane stays active.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InstallError {
-    /// An SA names a group that is not there.
+    /// An SA refers to a group index that does not exist.
     #[error("SA {spi} names group index {group}, which does not exist")]
     UnknownGroup { spi: Spi, group: usize },
-    /// Two SAs of one group have one SPI.
+    /// Two SAs of the same group have the same SPI.
     #[error("SPI {spi} occurs twice in the group with index {group}")]
     DuplicateSpi { spi: Spi, group: usize },
-    /// A Sender-ID does not fit its field, or the field has an impossible width.
+    /// A Sender-ID does not fit its IV field, or the field width is invalid.
     #[error("SA {spi}: Sender-ID {sender_id:?} does not fit {bits} bits")]
     SenderId {
         spi: Spi,
         sender_id: Option<SenderId>,
         bits: u8,
     },
-    /// More groups than can be told apart.
+    /// The number of groups exceeds the range of a `u16` index.
     #[error("{0} groups are more than 65535")]
     TooManyGroups(usize),
 }
 
-/// One SA, ready for use.
+/// An installed SA with its expanded key and counters.
 pub struct InstalledSa {
     pub spi: Spi,
-    /// Index of its group.
+    /// Index of the SA's group.
     pub group: u16,
-    /// Its number in the rules.
+    /// The number by which rules refer to this SA.
     pub association: u16,
-    /// IP version of its packets.
+    /// IP version of the inner packets.
     pub family: Family,
-    /// First four octets of the nonce.
+    /// First four bytes of the nonce.
     pub salt: [u8; 4],
-    /// Shape of the IV.
+    /// The split of the IV into Sender-ID and counter.
     pub iv: IvFormat,
     pub aead: Box<dyn PacketAead>,
-    /// Our Sender-IDs and their counters; none when we do not seal with it. [`Self::sender`] says whose is which.
+    /// This member's Sender-IDs and their IV counters, selected per queue by [`Self::sender`].
+    /// Empty if the member does not send with this SA.
     pub senders: Vec<(SenderId, Arc<SenderCounter>)>,
     pub counters: Arc<TrafficCounters>,
     pub anti_replay: AntiReplay,
-    /// How packets are numbered.
+    /// The ESP sequence numbering scheme.
     pub numbers: Numbers,
-    /// Whose its replay windows are.
+    /// The lookup key for this SA's replay windows.
     pub windows: WindowOwner,
-    /// Form on the wire.
+    /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
     volume: u64,
     activate_at: Instant,
@@ -88,8 +89,9 @@ impl InstalledSa {
             .iter()
             .map(|&sender| (sender, registry.sender(key, sender, iv, sa.key.numbers())))
             .collect();
-        // They are granted in a row, so each gets the place of the queue that others receive it with ([`Queues::of`]): a
-        // flow then has the same queue in both directions, and stays there.
+        // Sender-IDs are granted consecutively, so this puts each at the index of the queue on
+        // which peers receive it ([`Queues::for_sender`]). A flow then stays on the same queue in
+        // both directions.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
         Ok(Self {
@@ -113,34 +115,34 @@ impl InstalledSa {
         })
     }
 
-    /// The Sender-ID with which a queue seals, and its counter; `None` when we do not seal with this SA. Queues that have
-    /// none of their own share the first.
+    /// Returns the Sender-ID and IV counter for `queue`, or `None` if this member does not send
+    /// with the SA. Queues without their own Sender-ID share the first.
     #[inline]
     pub fn sender(&self, queue: usize) -> Option<&(SenderId, Arc<SenderCounter>)> {
         self.senders.get(queue).or_else(|| self.senders.first())
     }
 
-    /// The shape of its packets.
+    /// Returns the SA's ESP packet layout.
     pub fn layout(&self) -> Layout {
         Layout {
             delay_header: self.anti_replay.time_window.is_some(),
         }
     }
 
-    /// Whether `octets` more may be sealed with it.
+    /// Returns whether `bytes` more can be sealed within the SA's volume limit.
     #[inline]
     pub fn has_room(&self, octets: usize) -> bool {
         let sealed = self.counters.sent_octets.load(Ordering::Relaxed);
         sealed.saturating_add(octets as u64) <= self.volume
     }
 
-    /// Whether senders use it now.
+    /// Returns whether the SA may be used for sending at `now`.
     #[inline]
     pub fn seals_at(&self, now: Instant) -> bool {
         self.activate_at <= now && now < self.stop_sending_at && now < self.delete_at
     }
 
-    /// Whether receivers accept it now.
+    /// Returns whether the SA may be used for receiving at `now`.
     #[inline]
     pub fn opens_at(&self, now: Instant) -> bool {
         now < self.delete_at
@@ -153,16 +155,17 @@ struct InstalledGroup {
     pseudotime: Option<Pseudotime>,
 }
 
-/// A data plane, compiled: keys expanded, rules flattened, SAs sorted for both look-ups.
+/// A compiled data plane, with expanded keys, flattened rules, and SAs sorted for inbound and
+/// outbound lookup.
 pub struct Installed {
     generation: u64,
     access_list: AccessList,
-    /// Lists that take over or are taken over from, each with the index of its group.
+    /// The inactive access lists of ongoing transitions, each with its group index.
     other_lists: Vec<(u16, AccessList)>,
     groups: Vec<InstalledGroup>,
     by_spi: Vec<InstalledSa>,
-    /// Indices into `by_spi` of SAs we may seal with: sorted by what they protect, newest
-    /// activation first.
+    /// Indices into `by_spi` of the SAs usable for sending. Sorted by group, association and
+    /// family, then by newest activation.
     sealing: Vec<(SealingKey, usize)>,
     link_mtu: u16,
     inner_mtu: u16,
@@ -171,7 +174,7 @@ pub struct Installed {
 type SealingKey = (u16, u16, Family);
 
 impl Installed {
-    /// Nothing installed: every packet is dropped.
+    /// Returns an empty data plane, which drops every packet.
     pub fn empty(link_mtu: u16) -> Self {
         Self {
             generation: 0,
@@ -185,7 +188,7 @@ impl Installed {
         }
     }
 
-    /// Compiles `plane`. `generation` is larger than that of any data plane before.
+    /// Compiles `plane`. `generation` must be greater than that of every previous data plane.
     pub fn new(
         plane: &DataPlane,
         generation: u64,
@@ -267,7 +270,7 @@ impl Installed {
         })
     }
 
-    /// Number of this data plane.
+    /// Returns the generation number, which increases with every update.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -276,8 +279,10 @@ impl Installed {
         &self.access_list
     }
 
-    /// What becomes of a packet that was led into the device. One that only the list before encrypts was on its way when
-    /// the list changed: it is encrypted still, which everybody accepts at that time.
+    /// Returns the policy verdict for an outbound packet from the TUN device.
+    ///
+    /// A packet that only the previous access list protects was already queued when the list
+    /// changed. It is still encrypted, which all members accept during the transition.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
@@ -285,8 +290,8 @@ impl Installed {
         }
     }
 
-    /// Whether another member may have put `flow` on `sa` although our list does not: one of us changes to a new list a
-    /// moment before the other.
+    /// Returns whether a transition list maps `flow` to `sa`. A peer may switch access lists
+    /// slightly earlier or later than this member.
     pub fn allows_by_other_list(&self, flow: &Flow, sa: &InstalledSa) -> bool {
         let wanted = Verdict::Protect {
             group: sa.group,
@@ -295,7 +300,7 @@ impl Installed {
         self.by_other_lists(flow).any(|verdict| verdict == wanted)
     }
 
-    /// The SAs by which the other lists encrypt a flow.
+    /// Returns the `Protect` verdicts of the transition lists for `flow`.
     fn by_other_lists(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
         self.other_lists.iter().filter_map(|&(group, ref list)| {
             match list.lookup_in_group(flow, 0) {
@@ -307,22 +312,23 @@ impl Installed {
         })
     }
 
-    /// All SAs, by SPI.
+    /// Returns all SAs, sorted by SPI.
     pub fn associations(&self) -> &[InstalledSa] {
         &self.by_spi
     }
 
-    /// Octets of the largest outer packet.
+    /// Returns the maximum outer packet size in bytes.
     pub fn link_mtu(&self) -> u16 {
         self.link_mtu
     }
 
-    /// Returns the MTU of the TUN device: the largest inner packet that every SA carries, but at least the minimum of IPv6.
+    /// Returns the MTU of the TUN device: the largest inner packet that every SA carries, but at
+    /// least the IPv6 minimum MTU.
     pub fn inner_mtu(&self) -> u16 {
         self.inner_mtu.max(LEAST_TUN_MTU)
     }
 
-    /// The SAs with this SPI: one for each group that uses it.
+    /// Returns the SAs with this SPI, at most one per group.
     #[inline]
     pub fn by_spi(&self, spi: Spi) -> &[InstalledSa] {
         let from = self.by_spi.partition_point(|sa| sa.spi < spi);
@@ -331,28 +337,28 @@ impl Installed {
         &rest[..count]
     }
 
-    /// Whether an SA has these replay windows.
+    /// Returns whether `owner` identifies the replay windows of an installed SA.
     pub(super) fn has_windows_of(&self, owner: WindowOwner) -> bool {
         self.by_spi(owner.spi())
             .iter()
             .any(|sa| sa.windows == owner)
     }
 
-    /// Whether this member may send in a group.
+    /// Returns whether this member may send in the group at index `group`.
     pub fn may_send(&self, group: u16) -> bool {
         self.groups
             .get(usize::from(group))
             .is_some_and(|group| group.direction == Direction::Both)
     }
 
-    /// The number of a group.
+    /// Returns the ID of the group at index `group`.
     pub fn group_id(&self, group: u16) -> u32 {
         self.groups
             .get(usize::from(group))
             .map_or(0, |group| group.group_id)
     }
 
-    /// A group's pseudotime, in milliseconds.
+    /// Returns the group's pseudotime at `now`, in milliseconds.
     pub fn pseudotime(&self, group: u16, now: Instant) -> Option<u64> {
         self.groups
             .get(usize::from(group))?
@@ -360,7 +366,8 @@ impl Installed {
             .map(|pseudotime| pseudotime.milliseconds_at(now))
     }
 
-    /// The SA to seal with now: of those in use the one activated last (RFC 9838 §2.4.1.4).
+    /// Returns the SA to send with at `now`: the most recently activated of the active SAs
+    /// (RFC 9838 §2.4.1.4).
     #[inline]
     pub fn sealing(
         &self,
@@ -379,7 +386,8 @@ impl Installed {
     }
 }
 
-/// What fits whatever the policy turns out to be: IPv6, UDP, pseudotime.
+/// Returns the inner MTU for the worst-case overhead: IPv6, UDP encapsulation and a pseudotime
+/// header.
 fn smallest_inner_mtu(link_mtu: u16) -> u16 {
     let layout = Layout { delay_header: true };
     largest_inner(link_mtu, layout, Family::V6, Encapsulation::Udp)

@@ -1,4 +1,4 @@
-//! What the sending of bursts leaves behind.
+//! Accounting for the results of sending bursts.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,7 +7,7 @@ use super::burst::Burst;
 use super::{Carrier, PathMtu, Sent};
 use crate::drop_reason::{DropCounters, DropReason};
 
-/// Counters, and what was learned of paths.
+/// Send and drop counters, and the learned path MTUs.
 pub(super) struct Ledger {
     pub(super) drops: Arc<DropCounters>,
     pub(super) paths: PathMtu,
@@ -25,7 +25,7 @@ impl Ledger {
         }
     }
 
-    /// Sends a burst and takes note of what became of it.
+    /// Sends a burst and records the result.
     pub(super) fn send(&mut self, burst: &mut Burst, now: Instant, carrier: &mut dyn Carrier) {
         let Some(route) = burst.route() else { return };
         match carrier.send(route, burst.octets(), burst.segment()) {

@@ -1,8 +1,8 @@
 //! The Security Association Database of the packet path.
 //!
-//! [`Installed`] is a [`crate::DataPlane`] in the form the packet threads read; [`Outbound`] and
-//! [`Inbound`] are what a sending and a receiving thread own. What must survive a swap lives in [`Registry`] and
-//! in [`ReplayWindows`].
+//! [`InstalledPlane`] is a [`crate::DataPlane`] prepared for the packet threads. [`Outbound`] and
+//! [`Inbound`] hold the state of a sending and a receiving thread. State that must survive a data
+//! plane update lives in [`CounterRegistry`] and [`ReplayWindows`].
 
 mod answers;
 mod black_hole;

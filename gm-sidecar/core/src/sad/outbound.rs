@@ -1,7 +1,7 @@
-//! From the TUN to the wire: policy, SA, segments, seal.
+//! Outbound packet processing: policy lookup, SA selection, segmentation and encryption.
 //!
-//! Packets are sealed where they will be sent from: in bursts ([`super::burst`]), which leave when
-//! they are full and when the caller says that nothing more waits ([`Outbound::flush`]).
+//! Packets are sealed directly into send buffers ([`super::burst`]). A burst is sent when it is
+//! full or when the caller calls [`Outbound::flush`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,16 +25,17 @@ use crate::ip::virtio::{self, Segmentation, VirtioHeader};
 use crate::ip::{protocol, segment_size};
 use crate::spd::{FlowCache, Verdict};
 
-/// Octets of the largest IP packet.
+/// Maximum length of an IP packet in bytes.
 const LARGEST_PACKET: usize = 65_535;
 
-/// What became of a packet from the TUN.
+/// The result of processing a packet from the TUN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Sealed into this many packets.
+    /// The packet was sealed into this many ESP packets.
     Sealed(usize),
     Dropped(DropReason),
-    /// A report of the kernel to multicast routers on the device's link, where there is nobody; no rule is about it.
+    /// An IGMP or MLD message that matches no rule. It is not counted as a drop, because the TUN
+    /// link has no multicast routers.
     Unheard,
 }
 
@@ -51,23 +52,23 @@ pub struct Outbound {
     datagram: Box<[u8]>,
 }
 
-/// What one packet from the TUN, or the packets it stands for, have in common.
+/// Parameters shared by all ESP packets produced from one TUN packet.
 struct Sealing<'a> {
     sa: &'a InstalledSa,
-    /// Of the Sender-ID in `sealer`.
+    /// The IV counter of the Sender-ID in `sealer`.
     counter: &'a SenderCounter,
     sealer: Sealer,
     route: Route,
     /// Hash of the inner flow.
     flow: u64,
-    /// Octets of the largest outer packet that fits the path.
+    /// Path MTU for outer packets, in bytes.
     outer: u16,
-    /// Octets of the largest inner packet that fits the path.
+    /// Path MTU for inner packets, in bytes.
     largest: usize,
 }
 
 impl Sealing<'_> {
-    /// Octets of the largest inner packet whose outer packet has no more than `outer` octets.
+    /// Returns the inner MTU that corresponds to `outer_mtu`.
     fn inner(&self, outer: u16) -> usize {
         self.sa
             .layout()
@@ -76,8 +77,8 @@ impl Sealing<'_> {
 }
 
 impl Outbound {
-    /// A sending half that counts its drops in `drops` and spreads flows over `spreads` source
-    /// ports.
+    /// Creates an outbound path that counts drops in `drops` and spreads flows over `source_ports`
+    /// UDP source ports.
     pub fn new(drops: Arc<DropCounters>, spreads: u32) -> Self {
         Self {
             bursts: Bursts::new(),
@@ -92,12 +93,12 @@ impl Outbound {
         }
     }
 
-    /// The same for another queue than the first: it seals with a Sender-ID of its own.
+    /// Sets the queue index, which selects the Sender-ID to seal with. The default is 0.
     pub fn on_queue(self, queue: usize) -> Self {
         Self { queue, ..self }
     }
 
-    /// Packets sent since the last call, and octets of their inner packets.
+    /// Returns the number of packets and inner bytes sent since the last call.
     pub fn take_totals(&mut self) -> (u64, u64) {
         (
             std::mem::take(&mut self.ledger.sent_packets),
@@ -105,12 +106,13 @@ impl Outbound {
         )
     }
 
-    /// Takes note that packets for `destination` get there when their outer packets have at most `octets`.
+    /// Records `mtu` as the outer path MTU to `destination`.
     pub fn learn_path(&mut self, destination: IpAddr, octets: u16, now: Instant) {
         self.ledger.paths.learn(destination, octets, now);
     }
 
-    /// Takes what one read of the TUN gave: virtio header and packet. The packet is changed in place.
+    /// Processes one read from the TUN device: a virtio header followed by a packet. May modify the
+    /// packet in place.
     #[inline]
     pub fn handle(
         &mut self,
@@ -129,7 +131,7 @@ impl Outbound {
         }
     }
 
-    /// Sends what is collected.
+    /// Sends all pending bursts.
     pub fn flush(&mut self, now: Instant, carrier: &mut dyn Carrier) {
         self.bursts
             .leave(|burst| self.ledger.send(burst, now, carrier));
@@ -175,7 +177,7 @@ impl Outbound {
         if segments.length(0) <= largest {
             return self.push_segments(&sealing, now, carrier, &segments);
         }
-        // Datagrams that do not fit the path: each is handled by itself.
+        // The UDP segments exceed the path MTU, so handle each as a separate oversized packet.
         let mut datagram = std::mem::take(&mut self.datagram);
         let sealed = (0..segments.count()).try_fold(0, |sum, at| {
             let datagram = datagram.get_mut(..segments.length(at)).ok_or(malformed)?;
@@ -187,7 +189,8 @@ impl Outbound {
         sealed
     }
 
-    /// Looks whether the path swallows large packets of this TCP flow. If this one is to go in pieces, their size.
+    /// Runs MTU black hole detection on a TCP packet. Returns the inner size to split the packet
+    /// into, if any.
     #[inline]
     fn look(
         &mut self,
@@ -211,7 +214,7 @@ impl Outbound {
         }
     }
 
-    /// Asks policy and SAs what is to be done with a packet.
+    /// Looks up the policy, SA and route for a packet, or returns the reason to drop it.
     fn judge<'a>(
         &mut self,
         installed: &'a Installed,
@@ -248,7 +251,8 @@ impl Outbound {
             None => None,
         };
         if header.fragment != Fragment::Whole {
-            // All fragments of a packet go the same way, and only the first shows ports.
+            // Ignore the ports when hashing fragments. Only the first fragment has ports, but all
+            // should take the same path.
             flow.ports = (0, 0);
         }
         let hash = flow.hash();
@@ -290,7 +294,7 @@ impl Outbound {
         })
     }
 
-    /// Seals one packet: whole, in fragments, or not at all.
+    /// Seals a non-GSO packet. An oversized packet is segmented, fragmented or dropped.
     fn lone(
         &mut self,
         sealing: &Sealing<'_>,
@@ -309,7 +313,8 @@ impl Outbound {
                 |_, out| out.copy_from_slice(packet),
             );
         }
-        // TCP does not mind, and a sender that never hears of the answer goes on.
+        // Split oversized TCP segments instead of dropping them, so that the connection works even
+        // if the ICMP error is lost.
         if let Some(segments) = Segments::of_lone_tcp(packet, header, sealing.largest) {
             if header.dont_fragment && !is_least(packet, header) {
                 let largest = sealing.largest;
@@ -337,7 +342,8 @@ impl Outbound {
             self.answers.too_big(packet, header, largest, now, carrier);
             return Err(DropReason::TooBig);
         }
-        // Before sealing, so that every fragment is authenticated by itself (RFC 4301 §8.2).
+        // Fragment before sealing, so that each fragment is authenticated separately
+        // (RFC 4301 §8.2).
         let fragments =
             Fragments::new(packet, header, sealing.largest).map_err(|_| DropReason::TooBig)?;
         self.push(
@@ -372,7 +378,8 @@ impl Outbound {
         )
     }
 
-    /// Seals `count` packets: `length` says their sizes, `write` puts them down.
+    /// Seals `count` inner packets. Given a packet's index, `length` returns its size and `write`
+    /// fills its buffer.
     #[inline]
     fn push(
         &mut self,
@@ -405,12 +412,13 @@ impl Outbound {
     }
 }
 
-/// Whether it is an IPv6 packet that no sender can make smaller.
+/// Returns whether this is an IPv6 packet within the minimum MTU, which its sender cannot be asked
+/// to shrink.
 fn is_least(packet: &[u8], header: &Header) -> bool {
     header.family == Family::V6 && packet.len() <= IPV6_ALWAYS
 }
 
-/// Whether what was read of the TUN is about who listens to which multicast group.
+/// Returns whether a read from the TUN device contains an IGMP or MLD message.
 #[cold]
 fn is_report(read: &[u8]) -> bool {
     read.get(virtio::LENGTH..).is_some_and(|packet| {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::esp::Encapsulation;
 use crate::ip::Family;
 
-/// What is known of a packet from its outer headers.
+/// The fields of a received packet's outer headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outer {
     pub source: IpAddr,

@@ -1,28 +1,28 @@
-//! What is known of paths that carry less than the link (RFC 1191 §6).
+//! Cache of path MTUs that are smaller than the link MTU (RFC 1191 §6).
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::ip::flow::number;
 
-/// Destinations remembered at once.
+/// Maximum number of cached destinations.
 const PATHS: usize = 64;
-/// After this time a path may have become wider (RFC 1191 §6.3).
+/// Time after which a cached path MTU expires, because the MTU may have increased (RFC 1191 §6.3).
 const LIFETIME: Duration = Duration::from_secs(600);
-/// Nothing smaller is believed, whoever says it: RFC 791's minimum would leave no room for a packet, and every link carries
-/// IPv6 packets of 1280 octets (RFC 8200 §5).
+/// Lower bounds for learned path MTUs. The IPv4 minimum of RFC 791 would leave no space for an
+/// inner packet, and every IPv6 link carries 1280 bytes (RFC 8200 §5).
 const FLOOR_V4: u16 = 552;
 const FLOOR_V6: u16 = 1280;
 
-/// A few destinations with the largest outer packet their path carries.
+/// A small cache of outer path MTUs by destination.
 #[derive(Debug, Default)]
 pub struct PathMtu {
     paths: Vec<(u128, u16, Instant)>,
 }
 
 impl PathMtu {
-    /// Remembers that `destination` gets at most `octets`; the oldest makes room. What is known already changes only for
-    /// less: a path that became wider is found when its time is over.
+    /// Records the path MTU to `destination`, evicting the oldest entry if the cache is full. An
+    /// entry can only be lowered, so an increase takes effect after the entry expires.
     pub fn learn(&mut self, destination: IpAddr, octets: u16, now: Instant) {
         let octets = octets.max(match destination {
             IpAddr::V4(_) => FLOOR_V4,
@@ -43,7 +43,7 @@ impl PathMtu {
         self.paths.push((destination, octets, now + LIFETIME));
     }
 
-    /// What `destination` gets at most, if less than the link carries.
+    /// Returns the cached path MTU to `destination`, if any.
     #[inline]
     pub fn get(&self, destination: u128, now: Instant) -> Option<u16> {
         if self.paths.is_empty() {

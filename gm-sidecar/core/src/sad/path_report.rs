@@ -1,10 +1,12 @@
-//! What routers say of our packets that were too large: "fragmentation needed" (RFC 1191 §4) and "packet too big"
-//! (RFC 8201 §4).
+//! Parsing and validation of ICMP "fragmentation needed" (RFC 1191 §4) and "packet too big"
+//! (RFC 8201 §4) errors about ESP packets.
 //!
-//! Such a report goes to the sender of the packet that it quotes. A gateway seals for hosts behind it, and they get it: it
-//! quotes ESP, which means nothing to them. Anybody can write a report, so that it counts only when it quotes a packet as we
-//! sent it (RFC 4301 §8.2.1): SPI, Sender-ID and addresses. Whoever sees our packets can still forge one; the least size that
-//! is believed bounds the harm ([`super::PathMtu`]).
+//! Routers send these errors to the source of the quoted packet. When a gateway encrypts for hosts
+//! behind it, that source is a host that cannot interpret the quoted ESP packet.
+//!
+//! ICMP errors are unauthenticated, so an error is accepted only if the quoted SPI, Sender-ID and
+//! addresses match this member's traffic (RFC 4301 §8.2.1). An on-path attacker can still forge an
+//! error, but the minimum path MTU limits the damage ([`super::PathMtu`]).
 
 use std::net::IpAddr;
 
@@ -16,29 +18,28 @@ use crate::ip::flow::number;
 use crate::ip::header::{Fragment, Header, IPV4_HEADER, IPV6_HEADER, word};
 use crate::ip::{checksum, protocol};
 
-/// Octets of an ICMP header.
 const ICMP_HEADER: usize = 8;
-/// Octets of a UDP header.
 const UDP_HEADER: usize = 8;
-/// What links carry, for routers that name no size (RFC 1191 §7).
+/// Common MTUs, used when a router does not report the next-hop MTU (RFC 1191 §7).
 const PLATEAUS: [u16; 6] = [8166, 4352, 2002, 1492, 1006, 576];
 
-/// A router's report about an ESP packet.
+/// An ICMP "packet too big" error that quotes an ESP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathReport {
-    /// Outer source of the packet it quotes.
+    /// Outer source address of the quoted packet.
     pub source: IpAddr,
     pub destination: IpAddr,
     pub encapsulation: Encapsulation,
     pub spi: Spi,
-    /// Its IV, when the router quotes so much.
+    /// The IV of the quoted packet, if the quote is long enough.
     pub iv: Option<[u8; 8]>,
-    /// Octets of the largest packet that the next link carries.
+    /// The next-hop MTU in bytes.
     pub octets: u16,
 }
 
 impl PathReport {
-    /// Reads an IP packet. `None` when it is anything else, is damaged, or quotes too little to have an SPI.
+    /// Parses an IP packet as an ICMP "packet too big" error. Returns `None` for other or corrupt
+    /// packets, and if the quote is too short to contain an SPI.
     pub fn read(packet: &[u8]) -> Option<Self> {
         let header = Header::parse(packet).ok()?;
         let body = packet.get(header.header_length..header.total_length)?;
@@ -65,7 +66,7 @@ impl PathReport {
             0 => *PLATEAUS.iter().find(|size| **size < quote.length)?,
             octets => octets,
         };
-        // What the link carries was not too large for it.
+        // The report is bogus if the quoted packet fits the reported MTU.
         if octets >= quote.length {
             return None;
         }
@@ -84,7 +85,7 @@ impl PathReport {
         })
     }
 
-    /// Whether it quotes a packet that we may have sealed.
+    /// Returns whether this member could have sent the quoted packet.
     pub fn concerns(&self, installed: &Installed) -> bool {
         let family = Family::of(self.destination);
         let (source, destination) = (number(self.source), number(self.destination));
@@ -100,12 +101,12 @@ impl PathReport {
     }
 }
 
-/// The packet that is quoted, as far as it is.
+/// The possibly truncated packet quoted in an ICMP error.
 struct Quote<'a> {
     source: IpAddr,
     destination: IpAddr,
     protocol: u8,
-    /// Octets that the whole packet had.
+    /// Length of the original packet in bytes.
     length: u16,
     payload: &'a [u8],
 }

@@ -1,20 +1,23 @@
-//! Packets that routers may cut, and that ask for the size of their path nevertheless.
+//! Path MTU probing: periodically sets DF on a packet that could otherwise be fragmented.
 //!
-//! A router that cuts a packet says nothing. The pieces are put together by whoever has the address; a gateway that opens
-//! packets for hosts behind it gets them only if it tracks connections. So one large packet in a while goes with the flag that
-//! forbids to cut it: a router that cannot pass it on answers, and later packets are cut before they are sealed.
+//! Routers fragment packets silently, and only the destination host reassembles them. A gateway
+//! that decrypts for hosts behind it sees reassembled packets only if it uses conntrack. Setting DF
+//! on an occasional large packet makes the router return an ICMP error, so that later packets are
+//! fragmented before they are sealed.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::ip::flow::number;
 
-/// Where no router answers, one packet in this time is lost.
+/// Interval between probes to one destination. If routers send no ICMP errors, one packet per
+/// interval is lost.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Destinations remembered at once; a power of two. Of two with one place each packet asks.
+/// Number of slots in the destination table, a power of two. If two active destinations collide,
+/// each of their packets becomes a probe.
 const PLACES: usize = 64;
 
-/// Who was asked about, and when.
+/// The time of the last path MTU probe for each destination.
 pub(super) struct Questions(Box<[Option<(u128, Instant)>; PLACES]>);
 
 impl Questions {
@@ -22,10 +25,11 @@ impl Questions {
         Self(Box::new([None; PLACES]))
     }
 
-    /// Whether the packet at hand is to ask.
+    /// Returns whether the current packet to `destination` should be a probe, and records the probe
+    /// if so.
     pub(super) fn is_due(&mut self, destination: IpAddr, now: Instant) -> bool {
         if destination.is_multicast() {
-            // No router answers.
+            // Routers send no ICMP errors for IPv4 multicast.
             return false;
         }
         let number = number(destination);

@@ -1,10 +1,9 @@
-//! Sliding windows against repeated packets, one per SA and Sender-ID.
+//! Sliding anti-replay windows, one per SA and Sender-ID.
 //!
-//! The counter in the IV is authenticated, so a window is only ever touched by members. The number
-//! of windows is bounded: when the table is full, a window that was not used since the hand last
-//! passed it makes room (second chance, close to least recently used). The sender that lost its
-//! window starts a new one with its next packet; a time window, where the policy has one, still
-//! bounds what could be repeated then.
+//! The IV counter is authenticated, so only group members can advance a window. The number of
+//! windows is bounded: a full table evicts a window with the CLOCK (second chance) algorithm, which
+//! approximates LRU. The affected sender gets a new window with its next packet. The policy's time
+//! window, if any, still limits which packets can be replayed after an eviction.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +12,10 @@ use crate::esp::{SenderId, Spi};
 
 const WORDS: usize = 64;
 const WORD_BITS: u64 = 64;
-/// Packets a window looks back. One word of the ring is always being cleared (RFC 6479).
+/// Size of the replay window in packets. One word of the ring is reserved for clearing (RFC 6479).
 pub(super) const WINDOW: u64 = (WORDS as u64 - 1) * WORD_BITS;
 
-/// The window of one sender on one SA.
+/// The replay window of one sender on one SA.
 #[derive(Debug, Clone)]
 pub struct SenderWindow {
     ring: [u64; WORDS],
@@ -56,7 +55,7 @@ impl SenderWindow {
         )
     }
 
-    /// Whether a packet with this counter would be new.
+    /// Returns whether `counter` is neither a duplicate nor older than the window.
     #[inline]
     pub fn is_new(&self, counter: u64) -> bool {
         if !self.started || counter > self.highest {
@@ -66,7 +65,8 @@ impl SenderWindow {
         self.highest - counter < WINDOW && self.ring[word] & bit == 0
     }
 
-    /// Records an authenticated packet; false, and counted, when it is not new.
+    /// Records an authenticated packet. Returns `false` and counts a replay if the counter is a
+    /// duplicate or too old.
     #[inline]
     pub fn accept(&mut self, counter: u64) -> bool {
         if !self.is_new(counter) {
@@ -91,13 +91,13 @@ impl SenderWindow {
     }
 }
 
-/// Whose windows those are of an SA: its SPI, then the beginning of the key's fingerprint. Groups may have one SPI, and a key
-/// server may give it out again: the key tells them apart.
+/// Identifies the SA that a replay window belongs to: the SPI followed by a prefix of the key
+/// fingerprint. The fingerprint is needed because SPIs can collide across groups or be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WindowOwner(u64);
 
 impl WindowOwner {
-    /// The SA with this SPI and key.
+    /// Creates the identifier for the SA with this SPI and key.
     pub fn new(spi: Spi, key: KeyFingerprint) -> Self {
         let [a, b, c, d, ..] = key.0;
         Self(Self::from(spi).0 | u64::from(u32::from_be_bytes([a, b, c, d])))
@@ -108,7 +108,7 @@ impl WindowOwner {
     }
 }
 
-/// An SA that is known by its SPI alone.
+/// Identifies an SA by its SPI alone.
 impl From<Spi> for WindowOwner {
     fn from(spi: Spi) -> Self {
         Self(u64::from(spi.0) << 32)
@@ -126,17 +126,19 @@ pub struct ReplayTable {
     entries: Vec<Entry>,
     capacity: usize,
     hand: usize,
-    /// The place used last: packets come in bursts.
+    /// Index of the most recently used entry, cached because packets arrive in bursts.
     recent: usize,
     evicted: u64,
 }
 
 impl ReplayTable {
-    /// What a window costs at most, in octets: itself, and its place in the index, whose nodes may be half empty.
+    /// Maximum memory per window in bytes: the entry plus its share of the B-tree index, whose
+    /// nodes may be half empty.
     pub const OCTETS: usize =
         size_of::<Entry>() + 3 * size_of::<((WindowOwner, SenderId), usize)>();
 
-    /// An empty table for at most `capacity` windows of [`Self::OCTETS`]; at least one.
+    /// Creates an empty table for up to `capacity` windows (at least 1) of
+    /// [`Self::BYTES_PER_WINDOW`] each.
     pub fn new(capacity: usize) -> Self {
         Self {
             places: BTreeMap::new(),
@@ -155,7 +157,8 @@ impl ReplayTable {
         }
     }
 
-    /// Whether a packet would be new, before the work of opening it. A refusal is counted.
+    /// Returns whether `counter` passes the replay check, without advancing the window. Used before
+    /// decryption. Counts a replay on failure.
     #[inline]
     pub fn check(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
         let Some(place) = self.find((sa.into(), sender)) else {
@@ -169,7 +172,7 @@ impl ReplayTable {
         })
     }
 
-    /// Records an authenticated packet; false when it is not new.
+    /// Records an authenticated packet. Returns `false` if it is a replay.
     #[inline]
     pub fn accept(&mut self, sa: impl Into<WindowOwner>, sender: SenderId, counter: u64) -> bool {
         let key = (sa.into(), sender);
@@ -210,7 +213,7 @@ impl ReplayTable {
         }
     }
 
-    /// Forgets the windows of SAs that are gone.
+    /// Removes the windows of all SAs for which `keep` returns `false`.
     pub fn retain(&mut self, mut keep: impl FnMut(WindowOwner) -> bool) {
         self.entries.retain(|entry| keep(entry.key.0));
         self.places = self
@@ -223,17 +226,17 @@ impl ReplayTable {
         self.recent = 0;
     }
 
-    /// Windows there are now.
+    /// Returns the current number of windows.
     pub fn count(&self) -> usize {
         self.entries.len()
     }
 
-    /// Windows that made room for others so far.
+    /// Returns the total number of evicted windows.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// Every window with its SA and sender.
+    /// Iterates over all windows with their SPI and Sender-ID.
     pub fn iter(&self) -> impl Iterator<Item = (Spi, SenderId, &SenderWindow)> {
         self.entries
             .iter()
@@ -249,7 +252,7 @@ mod tests {
 
     #[test]
     fn table_of_cases() {
-        // (counters in order, expected answers)
+        // Each case is (counters in arrival order, expected results).
         let cases: &[(&[u64], &[bool])] = &[
             (&[1, 2, 3], &[true, true, true]),
             (&[1, 1], &[true, false]),
@@ -274,7 +277,7 @@ mod tests {
         }
     }
 
-    /// The definition: everything accepted is remembered for ever.
+    /// Reference model of the replay window that stores every accepted counter.
     #[derive(Default)]
     struct Model {
         seen: BTreeSet<u64>,
@@ -331,9 +334,9 @@ mod tests {
         for sender in 0..3 {
             assert!(table.accept(Spi(1), SenderId(sender), 1));
         }
-        // The hand passes all three; sender 0, the first without a second use, makes room.
+        // The clock hand clears all three reference bits and then evicts sender 0.
         assert!(table.accept(Spi(1), SenderId(3), 1));
-        // Sender 1 is used again and survives; sender 2 makes room.
+        // Sender 1 is used again, so sender 2 is evicted instead.
         assert!(!table.accept(Spi(1), SenderId(1), 1));
         assert!(table.accept(Spi(1), SenderId(4), 1));
         assert!(!table.accept(Spi(1), SenderId(1), 1), "still remembered");

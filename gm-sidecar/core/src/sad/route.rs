@@ -1,4 +1,4 @@
-//! Where sealed packets go, and who takes them there.
+//! Outer header parameters of sealed packets, and the interface for sending them.
 
 use std::net::IpAddr;
 
@@ -8,35 +8,35 @@ use crate::ip::checksum;
 use crate::ip::header::IPV4_HEADER;
 use crate::ip::protocol;
 
-/// Where the packets of a burst go, and what their outer headers say.
+/// The destination and outer header fields shared by all packets of a burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// IP version, inside and outside.
+    /// IP version of both the inner and the outer header.
     pub family: Family,
-    /// Outer source: that of the inner packet.
+    /// Outer source address, copied from the inner packet.
     pub source: IpAddr,
-    /// Outer destination: that of the inner packet.
+    /// Outer destination address, copied from the inner packet.
     pub destination: IpAddr,
-    /// Form on the wire.
+    /// Whether packets are sent as ESP-in-UDP or raw ESP.
     pub encapsulation: Encapsulation,
-    /// Number of the group whose SA it is: says to whom copies of multicast go.
+    /// ID of the SA's group. It selects the recipients when multicast is replicated as unicast.
     pub group_id: u32,
     /// DSCP and ECN, copied from the inner packet (RFC 6040 §4.1, normal mode).
     pub traffic_class: u8,
     /// Time to live or hop limit, copied from the inner packet.
     pub hop_limit: u8,
-    /// Which of the source ports: the same for all packets of an inner flow.
+    /// Index of the UDP source port. All packets of an inner flow use the same index.
     pub spread: u32,
-    /// Whether routers must not cut the outer packet: IPv4's flag, copied from the inner packet (RFC 4301 §8.1), and now and
-    /// then set to ask for the size of the path. True for IPv6.
+    /// The outer DF flag. For IPv4 it is copied from the inner packet (RFC 4301 §8.1) and also set
+    /// on path MTU probes. Always true for IPv6.
     pub dont_fragment: bool,
-    /// The outer packet is too large for its path and travels in fragments: only IPv6 packets
-    /// that no sender can make smaller.
+    /// Whether the outer packet exceeds the path MTU and must be fragmented. Only set for inner
+    /// IPv6 packets within the minimum MTU.
     pub in_fragments: bool,
 }
 
 impl Route {
-    /// The outer header of a raw ESP packet over IPv4 that nobody may cut; its payload has so many octets.
+    /// Builds the outer IPv4 header, with DF set, for a raw ESP packet of `payload` bytes.
     pub fn ipv4_header(&self, payload: usize) -> [u8; IPV4_HEADER] {
         let mut header = [0; IPV4_HEADER];
         let (IpAddr::V4(source), IpAddr::V4(destination)) = (self.source, self.destination) else {
@@ -46,7 +46,7 @@ impl Route {
         header[1] = self.traffic_class;
         let length = u16::try_from(IPV4_HEADER + payload).unwrap_or(u16::MAX);
         header[2..4].copy_from_slice(&length.to_be_bytes());
-        // Don't fragment; such a packet needs no identification (RFC 6864 §4.1).
+        // Set DF. An unfragmentable packet needs no IP ID (RFC 6864 §4.1).
         header[6] = 0x40;
         header[8] = self.hop_limit.max(1);
         header[9] = protocol::ESP;
@@ -58,23 +58,23 @@ impl Route {
     }
 }
 
-/// What became of a burst.
+/// The result of sending a burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sent {
-    /// The kernel has it.
+    /// The kernel accepted the burst.
     Yes,
-    /// The kernel refused it.
+    /// The kernel returned an error.
     Refused,
-    /// The path carries outer packets of at most this many octets.
+    /// The packets exceed the path MTU, which is given in bytes.
     TooBig(u16),
 }
 
-/// What the caller does with finished packets.
+/// The destination for sealed packets and ICMP errors, implemented by the I/O layer.
 pub trait Carrier {
-    /// Sends ESP packets that lie one after the other in `burst`: each of `segment` octets, the last one perhaps
-    /// shorter.
+    /// Sends the contiguous ESP packets in `burst`. Each is `segment` bytes long, except that the
+    /// last may be shorter.
     fn send(&mut self, route: &Route, burst: &[u8], segment: usize) -> Sent;
 
-    /// Gives an IP packet back to the TUN: an ICMP error about a packet that came from there.
+    /// Writes an ICMP error about an outbound packet back to the TUN device.
     fn reply(&mut self, packet: &[u8]);
 }

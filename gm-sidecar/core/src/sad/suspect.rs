@@ -1,7 +1,7 @@
-//! Whose packet it is that anti-replay refuses.
+//! Identifies the sender of a packet that failed an anti-replay check.
 //!
-//! Only an authentic packet accuses anybody: outer addresses, SPI and counter are easily forged. Nothing here is done for a
-//! packet that may pass.
+//! Only authenticated packets are attributed, because outer addresses, SPI and counter are easy to
+//! forge. This code never runs for accepted packets.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,12 @@ use crate::esp::open::{Envelope, Opened, open};
 use crate::ip::header::Header;
 use crate::offenders::{Offence, Offender};
 
-/// Packets with a repeated counter that are opened in a [`PERIOD`]: enough to name who sends them, too few to be a load.
+/// Maximum number of replayed packets decrypted per [`RATE_LIMIT_INTERVAL`]. This is enough to
+/// identify senders without significant CPU load.
 const MOST_OPENED: u32 = 1000;
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A packet that anti-replay refuses.
+/// A packet that failed an anti-replay check.
 pub(super) struct Suspect<'a> {
     pub(super) installed: &'a Installed,
     pub(super) sa: &'a InstalledSa,
@@ -25,7 +26,8 @@ pub(super) struct Suspect<'a> {
 }
 
 impl Suspect<'_> {
-    /// The sender of a packet whose counter is a repeated one; `None` when it is forged.
+    /// Authenticates a packet with a replayed counter and returns its sender, or `None` if the
+    /// packet is forged.
     #[cold]
     pub(super) fn repeated(&self, envelope: &Envelope, packet: &mut [u8]) -> Option<Offender> {
         let sa = self.sa;
@@ -41,7 +43,8 @@ impl Suspect<'_> {
         Some(self.sender_of(packet, &opened.ok()?, Offence::Replayed))
     }
 
-    /// The sender of a packet that was opened. The inner address is the sender's word, the outer one anybody's.
+    /// Returns the offender record for an opened packet. Prefers the inner source address, because
+    /// the outer address is not authenticated.
     #[cold]
     pub(super) fn sender_of(&self, packet: &[u8], opened: &Opened, offence: Offence) -> Offender {
         let inner = packet.get(opened.inner.clone()).map(Header::parse);
@@ -59,7 +62,7 @@ impl Suspect<'_> {
     }
 }
 
-/// How many packets with a repeated counter were opened lately.
+/// Rate limiter for decrypting replayed packets to identify their sender.
 #[derive(Debug, Default)]
 pub(super) struct Opening {
     since: Option<Instant>,
@@ -67,7 +70,8 @@ pub(super) struct Opening {
 }
 
 impl Opening {
-    /// Whether one more may be opened now; it is counted.
+    /// Returns whether the rate limit allows decrypting another packet, and counts the packet if
+    /// so.
     pub(super) fn allows(&mut self, now: Instant) -> bool {
         let over = |since| now.saturating_duration_since(since) >= PERIOD;
         if self.since.is_none_or(over) {

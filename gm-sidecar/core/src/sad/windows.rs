@@ -1,23 +1,24 @@
-//! The replay windows of a packet path with several receiving threads.
+//! Replay windows shared by several receiving threads.
 //!
-//! The windows are in as many tables as there are threads, by Sender-ID. The kernel is asked to give each thread the
-//! packets of its own table, so a lock is hardly ever waited for; when a packet comes to another thread all the same, it
-//! meets the same window.
+//! The windows are sharded by Sender-ID into one table per thread. The kernel steers packets to the
+//! thread that owns their table, so the locks are rarely contended. A packet that reaches another
+//! thread is still checked against the same window.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{ReplayTable, SenderWindow, WindowOwner};
 use crate::esp::{SenderId, Spi};
 
-/// How many queues a packet path has, each with a sending and a receiving thread: a power of two, from 1 to 16.
+/// The number of packet path queues: a power of two from 1 to 16. Each queue has a sending and a
+/// receiving thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Queues(u8);
 
 impl Queues {
-    /// One thread for each direction.
+    /// A single queue, with one thread per direction.
     pub const ONE: Self = Self(1);
 
-    /// This many; `None` when it is not 1, 2, 4, 8 or 16.
+    /// Creates a queue count. Returns `None` unless `count` is 1, 2, 4, 8 or 16.
     pub const fn new(count: u8) -> Option<Self> {
         match count {
             1 | 2 | 4 | 8 | 16 => Some(Self(count)),
@@ -29,18 +30,18 @@ impl Queues {
         self.0
     }
 
-    /// The queue that receives what a Sender-ID seals, counted from 0.
+    /// Returns the index of the queue that receives packets from `sender`.
     pub fn of(self, sender: SenderId) -> usize {
         sender.0 as usize & (usize::from(self.0) - 1)
     }
 }
 
-/// How much is remembered of senders.
+/// Occupancy of the replay window tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WindowUsage {
-    /// Windows there are now.
+    /// Current number of windows.
     pub kept: usize,
-    /// Windows that made room for others since start.
+    /// Number of windows evicted since startup.
     pub evicted: u64,
 }
 
@@ -51,7 +52,7 @@ pub struct ReplayWindows {
 }
 
 impl ReplayWindows {
-    /// Room for at most `senders` windows, shared by the receiving threads of `queues`.
+    /// Creates one table per queue, with a combined capacity of `senders` windows.
     pub fn new(senders: usize, queues: Queues) -> Self {
         let count = usize::from(queues.count());
         let table = || Mutex::new(ReplayTable::new(senders.div_ceil(count)));
@@ -61,18 +62,19 @@ impl ReplayWindows {
         }
     }
 
-    /// The table with the windows of a sender.
+    /// Locks the table that holds the windows of `sender`.
     #[inline]
     pub(super) fn of(&self, sender: SenderId) -> MutexGuard<'_, ReplayTable> {
         self.table(self.queues.of(sender))
     }
 
-    /// Forgets the windows of SAs that are gone, of the senders whose packets a queue receives.
+    /// Removes from the table of `queue` the windows of all SAs for which `keep` returns `false`.
     pub(super) fn retain(&self, queue: usize, keep: impl FnMut(WindowOwner) -> bool) {
         self.table(queue).retain(keep);
     }
 
-    /// What `read` makes of every window, with its SA and sender. Holds the receiving threads up for a moment.
+    /// Calls `read` for every window and collects the results. Briefly blocks the receiving
+    /// threads.
     pub fn map<T>(&self, read: impl Fn(Spi, SenderId, &SenderWindow) -> T) -> Vec<T> {
         let mut all = Vec::new();
         for queue in 0..self.tables.len() {
@@ -86,7 +88,7 @@ impl ReplayWindows {
         all
     }
 
-    /// How much is remembered now.
+    /// Returns the combined occupancy of all tables.
     pub fn usage(&self) -> WindowUsage {
         let mut usage = WindowUsage::default();
         for queue in 0..self.tables.len() {
@@ -98,7 +100,8 @@ impl ReplayWindows {
     }
 
     fn table(&self, queue: usize) -> MutexGuard<'_, ReplayTable> {
-        // There is one for each value of `Queues::of`. A thread that panicked must not take the others with it.
+        // Every index from `Queues::for_sender` has a table. Ignore lock poisoning, so that a panic
+        // in one thread does not spread to the other threads.
         self.tables[queue]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

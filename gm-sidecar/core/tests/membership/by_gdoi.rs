@@ -1,4 +1,4 @@
-//! Key servers that speak GDOI: the same membership, by another protocol.
+//! Membership tests against GDOI key servers.
 
 mod world;
 
@@ -20,7 +20,7 @@ use crate::world::server_address;
 
 const NEXT: Spi = Spi(0x2000);
 const OTHER_KEK: RekeySpi = RekeySpi([8; 16]);
-/// Protected from the start, and by later policies.
+/// A destination that the initial policy protects. Only later policies protect `OTHER_HOST`.
 const FIRST: [u8; 4] = [10, 2, 0, 1];
 const OTHER: [u8; 4] = [10, 3, 0, 1];
 
@@ -190,7 +190,7 @@ fn silence_and_refusals_are_told_apart_and_never_lead_to_the_other_protocol() {
     let reason = |change: fn(&mut World)| {
         let mut world = World::new(FailureMode::FailClosed);
         change(&mut world);
-        // It reads everything that is sent as GDOI.
+        // `run` panics if the member sends anything other than GDOI.
         world.run(60);
         assert!(world.member.is_closed());
         world.status().reason.expect("a reason")
@@ -209,7 +209,8 @@ fn silence_and_refusals_are_told_apart_and_never_lead_to_the_other_protocol() {
     );
 }
 
-/// Ways to protect [`OTHER`] that we lack, each with words of its cause.
+/// Returns unsupported TEK policies for [`OTHER_HOST`], each with a substring of the expected
+/// error.
 fn lacking() -> Vec<(TekPolicy, &'static str)> {
     let with = |change: fn(&mut TekPolicy), words| {
         let mut tek = for_other_traffic(NEXT);
@@ -227,7 +228,7 @@ fn lacking() -> Vec<(TekPolicy, &'static str)> {
             |it| it.address_preservation = AddressPreservation::Source,
             "both addresses",
         ),
-        // One that cannot even be parsed.
+        // A TEK policy that already fails parsing.
         with(|it| it.spi = Spi(5), "SPI of the TEK"),
     ]
 }

@@ -1,4 +1,4 @@
-//! A machine that goes on from a copy of itself, or may.
+//! Tests for recovery after the host was cloned or suspended.
 
 use std::time::Duration;
 

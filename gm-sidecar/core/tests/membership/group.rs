@@ -1,4 +1,4 @@
-//! The key server's side of a group, as far as a member can see it: keys with times, one Rekey SA.
+//! A fake key server's group state: scheduled TEKs and one Rekey SA.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use gikev2::wire::{
 const SIGNING_KEY: &str = "302e020100300506032b657004220420\
                            d4ee72dbf913584ad5b6d8f1f769f8ad3afe7c28cbf1d4fbe097a88f44755842";
 
-/// Most octets of one rekey datagram.
+/// Maximum size of a rekey datagram in bytes.
 const FRAGMENT_SIZE: usize = 1280;
 
 pub(crate) struct Tek {
@@ -31,9 +31,9 @@ pub(crate) struct Tek {
     pub(crate) key: u8,
     pub(crate) association: u16,
     pub(crate) window_ms: Option<u32>,
-    /// What a member may seal with it.
+    /// The key's volume limit per member.
     pub(crate) kilobytes: Option<u64>,
-    /// The first address of the /16 network that its selectors name; else they name every address.
+    /// The /16 network that the key's selectors match. `None` matches all addresses.
     pub(crate) network: Option<[u8; 4]>,
 }
 
@@ -43,27 +43,27 @@ pub(crate) struct Group {
     pub(crate) teks: Vec<Tek>,
     pub(crate) activation_delay: Option<u16>,
     pub(crate) deactivation_delay: u16,
-    /// Seconds for which a rekey may be sent.
+    /// Number of seconds during which a rekey may be retransmitted.
     pub(crate) rekey_span: u16,
     pub(crate) direction: Direction,
     pub(crate) access_list: AccessList,
     pub(crate) sender_id_bits: u16,
     pub(crate) kek_end: Instant,
-    /// Whether the key server is a third party's, and says nothing by private attributes.
+    /// Whether to act as a third-party key server, which sends no private attributes.
     pub(crate) foreign: bool,
-    /// Whether registrations bring a Rekey SA.
+    /// Whether registrations include a Rekey SA.
     pub(crate) rekeys: bool,
-    /// Whether registrations bring a Sender-ID.
+    /// Whether registrations include a Sender-ID.
     pub(crate) grants_sender_ids: bool,
     next_sender_id: u32,
-    /// What the SPI of the present Rekey SA is made of.
+    /// The byte from which the current Rekey SA's SPI is derived.
     pub(crate) rekey_spi: u8,
-    /// Of the next rekey.
+    /// Message ID of the next rekey.
     pub(crate) message_id: u32,
     signer: PrivateKey,
 }
 
-/// What a rekey message says besides new keys.
+/// Optional contents of a rekey message, in addition to TEKs.
 #[derive(Default)]
 pub(crate) struct Extra {
     pub(crate) deletes: Vec<Delete>,
@@ -96,7 +96,7 @@ impl Group {
         }
     }
 
-    /// Adds a TEK of an hour unless its end is set afterwards.
+    /// Adds an AES-256-GCM TEK that is active for `lifetime` from `activation`.
     pub(crate) fn add_tek(&mut self, spi: u32, activation: Instant, lifetime: Duration) {
         self.teks.push(Tek {
             spi,
@@ -112,20 +112,20 @@ impl Group {
         });
     }
 
-    /// Nothing that members had before means anything any more: Sender-IDs are granted from the first again.
+    /// Starts a new epoch: discards all TEKs and restarts Sender-ID allocation.
     pub(crate) fn begin_epoch(&mut self) {
         self.teks.clear();
         self.next_sender_id = 0;
     }
 
-    /// From now on rekeys are signed by a key that no member was told of.
+    /// Signs subsequent rekeys with a key that members do not know.
     pub(crate) fn sign_with_another_key(&mut self) {
         let mut pkcs8 = hex::decode(SIGNING_KEY.replace(' ', "")).expect("hex");
         *pkcs8.last_mut().expect("a key") ^= 1;
         self.signer = PrivateKey::from_pkcs8(&pkcs8).expect("any 32 octets are a key");
     }
 
-    /// The answer to a registration at `now`.
+    /// Builds the response to a registration at `now`.
     pub(crate) fn grant(&mut self, now: Instant) -> Grant {
         let live: Vec<&Tek> = self.teks.iter().filter(|tek| now < tek.end).collect();
         let mut rekey = self.rekey_policy(now, true);
@@ -160,7 +160,7 @@ impl Group {
         }
     }
 
-    /// The datagrams of a rekey built at `now` with the TEKs named.
+    /// Builds the datagrams of a rekey that carries the TEKs in `spis`.
     pub(crate) fn rekey(&mut self, now: Instant, spis: &[u32], extra: &Extra) -> Vec<Vec<u8>> {
         let carrier = self.rekey_spi();
         let carrier_keys = self.rekey_keys();
@@ -205,7 +205,7 @@ impl Group {
         build(&message, &carrier_keys, &self.signer, Some(FRAGMENT_SIZE)).expect("a valid message")
     }
 
-    /// The TEKs named as a key server tells them over the IKE SA, with a new Rekey SA or without.
+    /// Builds an in-band rekey that carries the TEKs in `spis` and optionally a new Rekey SA.
     pub(crate) fn inband(&mut self, now: Instant, spis: &[u32], new_rekey_sa: bool) -> InbandRekey {
         if new_rekey_sa {
             self.rekey_spi += 1;
@@ -243,7 +243,7 @@ impl Group {
         }
         let mut gsa = gsa.without_private_attributes();
         for policy in &mut gsa.policies {
-            // As RFC 9838 §4.4.2.2 advises when new keys come over the IKE SA.
+            // Omit the lifetime, as RFC 9838 §4.4.2.2 advises for in-band rekeying.
             if let SaPolicy::Data(policy) = policy
                 && !self.rekeys
             {
@@ -306,12 +306,12 @@ impl Group {
     }
 }
 
-/// Encrypt between all addresses of a network, by association 1.
+/// Returns an entry that encrypts all traffic within a network with association 1.
 pub(crate) fn permit(network: [u8; 4], prefix: u8) -> AccessEntry {
     entry(AccessAction::Permit { association: 1 }, network, prefix)
 }
 
-/// Leave clear what goes between all addresses of a network.
+/// Returns an entry that leaves all traffic within a network unencrypted.
 pub(crate) fn deny(network: [u8; 4], prefix: u8) -> AccessEntry {
     entry(AccessAction::Deny, network, prefix)
 }
@@ -366,7 +366,7 @@ fn material(tek: &Tek) -> Secret {
     Secret::new(vec![tek.key; 36])
 }
 
-/// Whole seconds, rounded up.
+/// Returns the number of seconds from `now` to `end`, rounded up.
 fn seconds_between(now: Instant, end: Instant) -> u32 {
     let milliseconds = end.saturating_duration_since(now).as_millis();
     u32::try_from(milliseconds.div_ceil(1000)).expect("a short test")

@@ -1,4 +1,4 @@
-//! Rekeys over the IKE SA (GSA_INBAND_REKEY): they take effect as those that come by GSA_REKEY.
+//! Tests that rekeys over the IKE SA (GSA_INBAND_REKEY) have the same effect as a GSA_REKEY.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ fn a_rekey_sa_that_comes_over_the_ike_sa_takes_over() {
             ..
         }
     )));
-    // What follows comes over the new one, signed by the same key.
+    // The next rekey uses the new Rekey SA and the same signing key.
     world.groups[0].add_tek(0x2000, now + seconds(1), seconds(3600));
     let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
@@ -67,7 +67,7 @@ fn a_rekey_sa_that_comes_over_the_ike_sa_takes_over() {
 fn an_inband_rekey_that_cannot_be_used_leads_to_a_registration() {
     let mut world = registered(false);
     let now = world.now;
-    // Nobody ever told this member who signs the messages of a Rekey SA.
+    // The member registered without a Rekey SA, so it has no key to verify rekey signatures.
     let rekey = world.groups[0].inband(now, &[0x1700], true);
     world.rekey_inband(&rekey);
     assert_eq!(world.confirmed_inband, 1, "it was taken as a request");

@@ -1,4 +1,4 @@
-//! Roll-over, deletion, exclusion, expiry: RFC 9838 §2.4.1.4, §2.4.3, §4.4.3.1.1.
+//! Tests for key rollover, deletion, exclusion and expiry (RFC 9838 §2.4.1.4, §2.4.3, §4.4.3.1.1).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,12 +23,14 @@ fn sa(world: &World, spi: u32) -> Arc<SecurityAssociation> {
     found.unwrap_or_else(|| panic!("SA {spi:#x} is not there"))
 }
 
-/// Whether two instants are the same up to the milliseconds the wire can say.
+/// Returns whether two instants differ by at most 10 ms, which allows for the wire format's
+/// millisecond precision.
 fn close(one: Instant, other: Instant) -> bool {
     one.max(other) - one.min(other) <= Duration::from_millis(10)
 }
 
-/// A registered world and a rekey with a TEK that becomes active 5 s later.
+/// Registers a member and delivers a rekey with a TEK that activates in 5 s. Also returns the
+/// activation time.
 fn rekeyed() -> (World, Instant) {
     let mut world = World::registered(1);
     let activation = world.now + seconds(5);
@@ -109,7 +111,7 @@ fn a_staged_key_can_be_called_earlier() {
     world.groups[0].add_tek(0x2000, now + seconds(1000), seconds(3600));
     let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
-    // "Rekey now": the staged key starts in a second, another one is staged.
+    // Simulate a forced rekey: the staged key activates in one second, and a new key is staged.
     world.groups[0].teks[1].activation = now + seconds(1);
     world.groups[0].add_tek(0x3000, now + seconds(2000), seconds(3600));
     let datagrams = world.groups[0].rekey(now, &[0x2000, 0x3000], &Extra::default());
@@ -159,7 +161,7 @@ fn replaced_keys_leave_no_gap_even_when_the_staged_one_is_deleted_too() {
 fn a_deleted_key_goes_on_until_its_successor_is_used_also_when_our_clock_was_fast() {
     let mut world = World::registered(1);
     world.run_for(seconds(100));
-    // To the member it is the same whether its clock drifted or the group's did.
+    // Simulate a fast member clock by setting the group's clock back.
     world.groups[0].start += seconds(3);
     let now = world.now;
     world.groups[0].add_tek(0x2000, now + seconds(5), seconds(3600));
@@ -220,7 +222,7 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
     assert!(due <= 3.0, "{due:?}");
     assert!(sa(&world, 0x1700).delete_at <= excluded_at + seconds(3));
     assert!(!world.member.traffic_plan().closed);
-    // The key server starts again with a new Rekey SA and key.
+    // The key server replaces its TEKs before the member re-registers.
     world.groups[0].teks.clear();
     let now = world.now;
     world.groups[0].add_tek(0x5000, now, seconds(3600));
@@ -380,7 +382,7 @@ fn a_registration_replaces_a_key_under_its_own_spi() {
     let mut world = World::registered(1);
     let key = |world: &World| sa(world, 0x1700).key.key().to_vec();
     let before = key(&world);
-    // A key server that lost its state may count SPIs from the first again.
+    // A key server that lost its state may reuse SPIs.
     world.groups[0].teks[0].key ^= 1;
     world.member.memberships_mut()[0].register_again(world.now, false);
     world.run_until_registered();

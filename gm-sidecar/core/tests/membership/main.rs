@@ -1,5 +1,5 @@
-//! The member's control side against real key server ends, in virtual time: nothing here sleeps,
-//! and the same seed gives the same world.
+//! Tests of the member's control plane against real protocol responders. They run in virtual time
+//! and are deterministic for a given seed.
 
 mod by_gdoi;
 mod copied;

@@ -1,4 +1,5 @@
-//! The group begins again, with other Sender-IDs or another kind of signature: everybody has to register again.
+//! Tests for a new epoch, in which Sender-IDs or the signature algorithm change and all members
+//! must re-register.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::world::World;
 
 const MILLISECONDS: Duration = Duration::from_millis(100);
 
-/// SPIs of the keys that the member may send with now.
+/// Returns the SPIs of the keys that the member can currently send with.
 fn sends_with(world: &World) -> Vec<u32> {
     let plane = world.member.data_plane();
     let active = plane.associations.iter().filter(|sa| {
@@ -23,7 +24,7 @@ fn sends_with(world: &World) -> Vec<u32> {
 fn the_keys_of_the_epoch_before_go_on_until_those_of_the_new_one_are_in_use() {
     let mut world = World::registered(1);
     let began = world.now;
-    // The key in use ends before the new ones begin; the next one is here already.
+    // The active key expires before the new epoch starts, but its successor is already staged.
     let group = &mut world.groups[0];
     group.teks[0].end = began + Duration::from_secs(65);
     group.add_tek(
@@ -54,11 +55,11 @@ fn the_keys_of_the_epoch_before_go_on_until_those_of_the_new_one_are_in_use() {
         assert_eq!(sends_with(&world), [expected], "{:?}", world.now - epoch);
         world.run_for(MILLISECONDS);
     }
-    // Its registration was a moment on its way.
+    // Allow for the network delay of the registration.
     world.run_for(MILLISECONDS);
     assert_eq!(world.status().registrations, 2);
     assert_eq!(sends_with(&world), [0x5000]);
-    // Others may be a little late.
+    // The old key is still accepted, because other members may switch slightly later.
     assert!(world.spis().contains(&0x2000));
     world.run_for(Duration::from_secs(3));
     assert_eq!(world.spis(), [0x5000]);

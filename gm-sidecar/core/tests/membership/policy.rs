@@ -1,4 +1,4 @@
-//! The merged list of several groups, directions, and policies that cannot be used.
+//! Tests for access list merging, directions and unsupported policies.
 
 use crds::member_config::MemberDirection;
 use std::time::Duration;
@@ -184,7 +184,7 @@ fn a_rekey_can_change_list_and_direction() {
     let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
     assert!(world.member.take_changed());
-    // Others may still encrypt what the new list leaves clear.
+    // Other members may still encrypt the flow that the new list exempts.
     assert_eq!(
         treatments(&world),
         [(Origin::Group(7), NEITHER), (Origin::Group(7), BOTH)]
@@ -274,7 +274,7 @@ fn who_registers_during_a_change_goes_on_with_the_old_key_until_the_new_one_is_u
     let now = world.now;
     let group = &mut world.groups[0];
     group.deactivation_delay = 10;
-    // Key servers name no key of an association that has left the policy.
+    // Key servers do not send the keys of an association that was removed from the policy.
     group.teks.clear();
     group.add_tek(0x2000, now + seconds(5), seconds(3600));
     group.teks[0].association = 2;
@@ -294,7 +294,7 @@ fn who_registers_during_a_change_goes_on_with_the_old_key_until_the_new_one_is_u
 #[test]
 fn a_key_of_the_epoch_before_is_sealed_with_the_sender_id_that_was_ours_in_it() {
     let mut world = World::new(1);
-    // Somebody else was there first.
+    // Simulate another member taking Sender-ID 0.
     let now = world.now;
     drop(world.groups[0].grant(now));
     world.run_until_registered();
@@ -319,7 +319,7 @@ fn a_key_of_the_epoch_before_is_sealed_with_the_sender_id_that_was_ours_in_it() 
         (0x2000, 16, vec![SenderId(0)]),
     ];
     assert_eq!(sealing(&world), both);
-    // Another Sender-ID would not help the old key.
+    // A new Sender-ID would not apply to the old key, so the member must not re-register.
     world.member.memberships_mut()[0].handle_sender_id_exhausted(now, &[gm_core::esp::Spi(0x1700)]);
     world.run_for(seconds(2));
     assert_eq!(world.status().registrations, 2);
@@ -332,7 +332,7 @@ fn a_member_whose_clock_was_fast_changes_its_list_with_the_others() {
     world.run_for(seconds(100));
     let group = &mut world.groups[0];
     group.activation_delay = Some(5);
-    // To the member it is the same whether its clock drifted or the group's did.
+    // Simulate a fast member clock by setting the group's clock back.
     group.start += seconds(3);
     group.access_list.entries.insert(0, deny([10, 1, 3, 0], 24));
     let now = world.now;

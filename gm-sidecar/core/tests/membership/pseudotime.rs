@@ -1,4 +1,4 @@
-//! The group's pseudotime and the windows that are counted in it, as a member holds them.
+//! Tests for the member's pseudotime estimate and time-based anti-replay settings.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// What the key server's clock of the group says.
+/// Returns the key server's pseudotime in milliseconds.
 fn of_key_server(world: &World) -> u64 {
     world.groups[0].pseudotime_ms(world.now)
 }
@@ -52,14 +52,14 @@ fn a_wall_clock_that_is_set_back_changes_neither_pseudotime_nor_keys() {
     assert!(of_key_server(&world).abs_diff(of_member(&world)) < 1_000);
 }
 
-/// A rekey that is made now, with a TEK that comes into use in half a minute.
+/// Builds a rekey with a TEK that activates in 30 s.
 fn rekey(world: &mut World) -> Vec<Vec<u8>> {
     let activation = world.now + seconds(30);
     world.groups[0].add_tek(0x2000, activation, seconds(3600));
     world.groups[0].rekey(world.now, &[0x2000], &Extra::default())
 }
 
-/// By how much the member's clock is wrong.
+/// Returns the absolute error of the member's pseudotime in milliseconds.
 fn error_ms(world: &World) -> u64 {
     of_key_server(world).abs_diff(of_member(world))
 }
@@ -70,7 +70,7 @@ fn a_rekey_sets_a_clock_right_that_is_five_seconds_fast_or_slow() {
     for fast in [true, false] {
         let mut world = World::registered(1);
         world.run_for(seconds(100));
-        // To the member it is the same whether its clock drifted or the group's did.
+        // Simulate drift of the member's clock by shifting the group's clock.
         let start = &mut world.groups[0].start;
         *start = if fast {
             *start + seconds(5)
@@ -82,7 +82,7 @@ fn a_rekey_sets_a_clock_right_that_is_five_seconds_fast_or_slow() {
         world.deliver_rekey(&datagrams);
         world.run_for(Duration::from_millis(100));
         assert!(error_ms(&world) < 100, "fast: {fast}");
-        // What the message says of times is right as well.
+        // The key's activation time is corrected as well.
         let staged = world.status().traffic_keys[1].activates_in_seconds;
         assert!((staged - 30.0).abs() < 1.0, "{staged:?}");
     }
@@ -106,7 +106,8 @@ fn a_key_that_was_left_is_not_taken_again_when_the_time_of_the_key_server_went_b
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(40));
     assert_eq!(world.spis(), [0x2000]);
-    // It stood still for twenty seconds: to it the first key is in use, and the second one comes next.
+    // Simulate a 20 s suspension of the key server, for which the first key is still active and the
+    // second is staged.
     let (now, group) = (world.now, &mut world.groups[0]);
     group.start += seconds(20);
     group.teks[1].activation = now + seconds(10);
@@ -158,10 +159,10 @@ fn a_rekey_older_than_key_servers_repeat_it_is_refused_with_both_times_and_the_a
     };
     assert!(world.events.contains(&refused), "{:?}", world.events);
     assert_eq!(world.status().rekeys_refused.get("too_old"), Some(&1));
-    // A copy is no acknowledged one either.
+    // A retransmission of the rejected rekey is not acknowledged either.
     world.deliver_rekey(&datagrams);
     assert!(world.acknowledgements.is_empty());
-    // The keys come with a registration, before those in use end.
+    // The member gets the new key by re-registering before its current key expires.
     let end = world.groups[0].teks[0].end;
     world.run_for(end - world.now - seconds(5));
     assert_eq!(world.spis(), [0x2000]);

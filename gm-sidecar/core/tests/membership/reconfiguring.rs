@@ -1,4 +1,4 @@
-//! New settings for a member whose traffic flows.
+//! Tests for reconfiguring a running member.
 
 use crds::member_config::{FailureMode, MemberDirection};
 use std::sync::Arc;
@@ -100,7 +100,7 @@ fn new_credentials_and_key_servers_wait_for_the_next_registration() {
     assert_eq!(reconfigure(&mut world, vec![new]), Reconfigured::default());
     world.run_for(seconds(60));
     assert_eq!(world.attempts.len(), attempts);
-    // The IKE SA that is up serves; a fresh one begins with the new list's first.
+    // Force a new IKE SA, which must start with the first key server of the new list.
     let now = world.now;
     world.member.memberships_mut()[0].register_again(now, true);
     world.run_for(seconds(1));
@@ -223,7 +223,7 @@ fn a_group_added_later_is_exposed_until_a_key_server_admits_the_member() {
     world.run_for(seconds(30));
     let plan = world.member.traffic_plan();
     assert!(plan.exposed && !plan.closed);
-    // Once another group is waited for, everything is held back.
+    // Once the first group fails closed, all traffic is blocked.
     let now = world.now;
     world.member.memberships_mut()[0].register_again(now, true);
     let plan = world.member.traffic_plan();
@@ -278,7 +278,7 @@ fn new_key_servers_end_a_wait_and_the_same_ones_do_not() {
     reconfigure(&mut world, vec![settings(7, 1)]);
     world.run_for(seconds(300));
     let attempts = world.attempts.len();
-    // As often as Services change, nothing is tried earlier than it would be.
+    // Service updates reapply the same settings often, which must not shorten the backoff.
     for _ in 0..20 {
         reconfigure(&mut world, vec![settings(7, 1)]);
     }

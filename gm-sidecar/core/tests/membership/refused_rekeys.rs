@@ -1,4 +1,4 @@
-//! Rekeys that are not what they should be: nothing changes, and the cause is counted.
+//! Tests that invalid rekeys change no state and are counted by cause.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// A registered world, and a rekey with a TEK that becomes active 5 s later.
+/// Returns a registered member and an undelivered rekey with a TEK that activates in 5 s.
 fn world_with_rekey() -> (World, Vec<Vec<u8>>) {
     let mut world = World::registered(1);
     let activation = world.now + seconds(5);
@@ -48,7 +48,7 @@ fn a_rekey_with_any_bit_flipped_is_refused_and_the_keys_stay() {
     let [datagram] = datagrams.as_slice() else {
         panic!("one datagram");
     };
-    // Outside the first 16 octets, which are the SPI that leads to the group at all.
+    // Skip the first 16 bytes, which hold the SPI that identifies the group.
     for at in 16..datagram.len() {
         let mut spoilt = datagram.clone();
         spoilt[at] ^= 1 << (at % 8);

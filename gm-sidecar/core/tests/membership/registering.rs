@@ -1,4 +1,5 @@
-//! When and where a member registers, and what it is before and after.
+//! Tests for registration timing, key server failover, and the member's state before and after
+//! registering.
 
 use crds::member_config::FailureMode;
 use std::net::SocketAddr;
@@ -157,7 +158,7 @@ fn a_failed_registration_takes_nothing_away_from_a_registered_member() {
     assert_eq!(treatments, [encrypted]);
     world.set_servers_up(false);
     world.member.memberships_mut()[0].register_again(world.now, false);
-    // Far longer than the IKE SA of a registration lives.
+    // Run for much longer than the lifetime of the registration's IKE SA.
     world.run_for(seconds(120));
     assert!(world.has_event(|event| matches!(event, MemberEventKind::RegistrationFailed { .. })));
     assert_eq!(world.spis(), [0x1700]);
@@ -211,7 +212,7 @@ fn packets_of_unknown_sas_cause_rare_registrations() {
             world.run_for(apart);
         }
     };
-    // Just registered: nothing could be newer.
+    // Unknown SPIs are ignored right after a registration, when the keys are up to date.
     forge(&mut world, 5, seconds(1));
     assert_eq!(world.status().registrations, 1);
     world.run_for(seconds(20));
@@ -221,7 +222,7 @@ fn packets_of_unknown_sas_cause_rare_registrations() {
         (2..=5).contains(&registrations),
         "{registrations} in two minutes"
     );
-    // Addresses that are none of the group's, and known SPIs, mean nothing.
+    // Addresses outside the group and known SPIs do not trigger a registration.
     world.run_for(seconds(1000));
     let outside = "192.0.2.1".parse().expect("address");
     let now = world.now;

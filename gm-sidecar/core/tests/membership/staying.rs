@@ -1,4 +1,4 @@
-//! Staying in a group: over rekeys, and when the IKE SA of the registration is gone.
+//! Tests that a membership survives rekeys and the loss of the registration's IKE SA.
 
 use crds::member_config::MemberDirection;
 use std::net::SocketAddr;
@@ -65,7 +65,7 @@ fn a_sender_without_a_sender_id_leaves_a_new_sa_alone_and_registers_again() {
     assert_eq!(world.spis(), [0x1700, 0x2000], "with a Sender-ID it is");
     assert!(world.status().sender_id.is_some());
 
-    // Who does not send needs none.
+    // A receive-only member needs no Sender-ID.
     let world = rekeyed(MemberDirection::InboundOnly);
     assert_eq!(world.spis(), [0x1700, 0x2000]);
     assert_eq!(world.status().registrations, 1);
@@ -145,7 +145,7 @@ fn a_key_server_without_a_rekey_sa_is_taken_only_if_it_missed_no_change_of_the_g
         let datagrams = world.groups[0].rekey(world.now, &[0x2000], &Extra::default());
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(20));
-        // What a key server has that lost the others, before the rekey or after it.
+        // Simulate a key server that lost its quorum either before or after the rekey.
         world.groups[0].rekeys = false;
         if missed {
             world.groups[0].teks.truncate(1);
@@ -190,7 +190,7 @@ fn a_rekey_that_overtakes_the_answer_to_a_registration_stays_in_force() {
 
 #[test]
 fn key_servers_that_were_restored_from_a_backup_are_followed() {
-    // Over the IKE SA that is still up, and over a new one.
+    // Test with both the existing IKE SA and a new IKE SA.
     for (new_rekey_sa, idle) in [(false, 1), (true, 20)] {
         let mut world = World::registered(1);
         let backup = (world.groups[0].rekey_spi, world.groups[0].message_id);
@@ -247,7 +247,7 @@ fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys(
         look(&mut world, new);
     }
     world.run_until_registered();
-    // Away for a moment, again and again.
+    // A flapping address does not trigger a registration.
     for found in [old, new, old, new] {
         look(&mut world, found);
     }

@@ -1,4 +1,5 @@
-//! Third-party key servers: nothing comes by private attributes, and the selectors of each SA say what it protects.
+//! Tests against third-party key servers, which send no private attributes. Each SA's selectors
+//! define the traffic that it protects.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// Registered with a third-party key server, which protects 10.1.0.0/16 and 10.2.0.0/16.
+/// Returns a member registered with a third-party key server that protects 10.1.0.0/16
+/// and 10.2.0.0/16.
 fn registered() -> World {
     let mut world = World::new(1);
     world.groups[0].foreign = true;
@@ -35,7 +37,7 @@ fn add_key_for(world: &mut World, spi: u32, network: [u8; 4]) {
     tek.network = Some(network);
 }
 
-/// What each key protects, by the rule that names its association.
+/// Returns each key's SPI and the source network of the rule that uses its association.
 fn protected_by_keys(world: &World) -> Vec<(u32, String)> {
     let plane = world.member.data_plane();
     let flows = |association| {
@@ -86,7 +88,7 @@ fn a_key_protects_what_its_selectors_name_wherever_it_stands_in_a_message() {
         (0x2800, "10.2.0.0/16".to_owned()),
     ];
     assert_eq!(protected_by_keys(&world), all);
-    // Nor does the order of another registration matter.
+    // The order of the keys in a registration does not matter either.
     world.groups[0].teks.reverse();
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_until_registered();
@@ -104,7 +106,8 @@ fn nothing_leaves_unencrypted_because_the_first_key_of_a_flow_is_not_in_use_yet(
     let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
     let group = Origin::Group(7);
-    // Others may not have heard of it: what they send unencrypted is accepted for a while.
+    // Inbound plaintext is accepted for a while, because other members may not have received the
+    // rekey yet.
     let held_back = Treatment::Protect {
         outbound: true,
         inbound: false,
@@ -137,7 +140,7 @@ fn sas_with_equal_selectors_live_beside_each_other_until_they_are_deleted() {
     world.run_until_registered();
     world.run_for(seconds(5));
     assert_eq!(world.spis(), [0x1700, 0x1800], "longer than the DTD of 2 s");
-    // Nor does a rekey end them that does not say so.
+    // A rekey without a Delete payload does not remove the existing SAs either.
     let now = world.now;
     world.groups[0].add_tek(0x2000, now, seconds(3600));
     let datagrams = world.groups[0].rekey(now, &[0x2000], &Extra::default());
@@ -174,7 +177,7 @@ fn what_a_policy_protects_that_cannot_be_used_does_not_leave_unencrypted() {
         world.run_for(seconds(2));
         assert_eq!(treatments(&world), [(Origin::Group(7), BOTH); 3]);
         assert_eq!(world.spis(), [0x1700, 0x1800]);
-        // A policy that can be used takes its place.
+        // A supported policy replaces the rejected policy and unblocks the flow.
         world.groups[0].teks.pop();
         world.member.memberships_mut()[0].register_again(world.now, false);
         world.run_until_registered();
@@ -196,7 +199,7 @@ fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
     let counted: Vec<_> = sas
         .map(|sa| (sa.spi.0, sa.key.numbers(), sa.anti_replay))
         .collect();
-    // Of several senders nobody knows in which order they choose their IVs.
+    // The multi-sender SA has no replay window, because its senders may use IVs in any order.
     assert_eq!(
         counted,
         [
@@ -204,7 +207,8 @@ fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
             (0x1800, Numbers::Sequential, AntiReplay::COUNTER)
         ]
     );
-    // Another Sender-ID does not help a key whose sequence numbers are used up.
+    // A new Sender-ID would not reset sequential sequence numbers, so the member must not
+    // re-register.
     world.member.memberships_mut()[0]
         .handle_sender_id_exhausted(world.now, &[gm_core::esp::Spi(0x1800)]);
     world.run_for(seconds(2));

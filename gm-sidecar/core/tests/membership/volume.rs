@@ -1,4 +1,5 @@
-//! Lifetimes in kilobytes, and the packets of an SA (RFC 9838 §2.6): what a member does before they end.
+//! Tests for the member's behaviour as an SA nears its kilobyte lifetime or packet limit
+//! (RFC 9838 §2.6).
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +9,17 @@ use gm_core::member::{MemberEventKind, RegistrationReason, Sealed};
 use super::group::Extra;
 use super::world::World;
 
-/// The TEK in use.
+/// SPI of the active TEK.
 const USED: u32 = 0x1700;
-/// The TEK staged behind it.
+/// SPI of the staged successor TEK.
 const STAGED: u32 = 0x2000;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// A member whose TEK may seal `kilobytes`, with another one staged behind it for a while.
+/// Returns a member whose active TEK is limited to `kilobytes` and whose next TEK was staged 20 s
+/// ago.
 fn staged(kilobytes: Option<u64>) -> World {
     let mut world = World::new(1);
     world.groups[0].teks[0].kilobytes = kilobytes;
@@ -30,7 +32,7 @@ fn staged(kilobytes: Option<u64>) -> World {
     world
 }
 
-/// Tells the member what it sealed with the TEK in use, and lets what follows happen.
+/// Reports the active TEK's cumulative usage to the member and runs the simulation for one second.
 fn observe(world: &mut World, packets: u64, octets: u64) {
     let now = world.now;
     let sealed = [(Spi(USED), Sealed { packets, octets })];
@@ -82,7 +84,8 @@ fn a_tek_that_sealed_nearly_enough_is_reported_once_and_left_for_the_staged_one(
         observe(&mut world, 940, 940_000 + more);
     }
     assert_eq!(world.used.len(), 2, "told once");
-    // The key server calls the successor for everybody: what is in use here stays in use.
+    // The key server activates the successor for the whole group. This member keeps its earlier
+    // activation time.
     let soon = world.now + seconds(2);
     world.groups[0].teks[1].activation = soon;
     let datagrams = world.groups[0].rekey(world.now, &[STAGED], &Extra::default());

@@ -1,4 +1,4 @@
-//! One member, several key servers, a link between them and a clock that jumps from event to event.
+//! Discrete-event test harness with one member, several key servers and a simulated network.
 
 use crds::member_config::{FailureMode, MemberDirection};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use super::group::Group;
 
 const MEMBER: &str = "m-1.member.getvpn";
 const KEY: &[u8] = b"a pre-shared key for the tests..";
-/// A datagram's way through the network.
+/// One-way network delay.
 const DELAY: Duration = Duration::from_millis(5);
 
 struct OneKey {
@@ -39,10 +39,10 @@ impl PreSharedKeys for OneKey {
 
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    /// Off: it neither hears nor speaks.
+    /// Whether the server sends and receives datagrams.
     pub(crate) up: bool,
     pub(crate) refusal: Option<Refusal>,
-    /// Datagrams that reached it while it was up.
+    /// Number of datagrams that the server received while up.
     pub(crate) heard: u32,
     responder: Responder,
 }
@@ -64,34 +64,35 @@ pub(crate) struct World {
     pub(crate) servers: Vec<Server>,
     pub(crate) groups: Vec<Group>,
     pub(crate) events: Vec<MemberEventKind>,
-    /// When each attempt began, and where.
+    /// Start time and key server of each registration attempt.
     pub(crate) attempts: Vec<(Instant, SocketAddr)>,
-    /// Members who said that they leave.
+    /// Identities of the members that left the group.
     pub(crate) left: Vec<Identification>,
     pub(crate) left_because: Vec<NotifyType>,
-    /// Whether the member is told the time only when it asked for that, as in the program; else whenever anything happens.
+    /// Whether the member's `handle_timeout` runs only at its requested deadlines, as in
+    /// production. Otherwise it runs on every event.
     pub(crate) punctual: bool,
-    /// From where the member asks key servers.
+    /// The member's source address for registrations.
     pub(crate) own_address: SocketAddr,
-    /// The member's address as the key servers see it, when a translator is in between.
+    /// The member's address after NAT, if NAT is simulated.
     pub(crate) translated: Option<SocketAddr>,
-    /// Where keep-alives went, and when.
+    /// Send time and destination of each NAT keepalive.
     pub(crate) keep_alives: Vec<(Instant, SocketAddr)>,
-    /// Exchange types of the requests that the member sent outside port 4500.
+    /// Exchange types of the member's requests. Only meaningful for ports other than 4500.
     pub(crate) requests: Vec<u8>,
     /// The capabilities (SAg) in the last registration.
     pub(crate) capabilities: Vec<Proposal>,
-    /// What each registration said of used up SAs.
+    /// The SPIs that each registration reported as nearly exhausted.
     pub(crate) used: Vec<Vec<u32>>,
     /// The IKE SA of the last registration at the first key server.
     ike_sa: Option<responder::IkeSaHandle>,
-    /// Rekeys over the IKE SA that the member confirmed.
+    /// Number of in-band rekeys that the member acknowledged.
     pub(crate) confirmed_inband: u32,
-    /// How long key servers take to say what the pseudotime is.
+    /// Delay of responses to pseudotime queries.
     pub(crate) time_answers_take: Duration,
-    /// Key of the last registration's acknowledgements.
+    /// The acknowledgement key from the last registration.
     acknowledgement_key: Option<Secret>,
-    /// Acknowledgements of rekeys, as sent.
+    /// The rekey acknowledgements that the member sent.
     pub(crate) acknowledgements: Vec<Vec<u8>>,
     in_flight: BTreeMap<(Instant, u64), Flight>,
     serial: u64,
@@ -105,7 +106,7 @@ pub(crate) fn server_address(index: u8) -> SocketAddr {
     SocketAddr::from(([172, 20, index, 2], 848))
 }
 
-/// The settings of one group with `servers` key servers.
+/// Returns the settings for a group with `servers` key servers.
 pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
     GroupSettings {
         gdoi_certificate: None,
@@ -125,13 +126,13 @@ pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
 }
 
 impl World {
-    /// A member of group 7 that fails closed, and `servers` key servers; the group has one TEK of
-    /// an hour in use.
+    /// Creates a fail-close member of group 7 and `servers` key servers. The group has one active
+    /// TEK with a one-hour lifetime.
     pub(crate) fn new(servers: u8) -> Self {
         Self::with(vec![settings(7, servers)], servers)
     }
 
-    /// A member with these settings.
+    /// Creates a member with these group settings, and `servers` key servers.
     pub(crate) fn with(settings: Vec<GroupSettings>, servers: u8) -> Self {
         let now = Instant::now();
         let mut entropy = SeededEntropy::new(1);
@@ -190,14 +191,14 @@ impl World {
         }
     }
 
-    /// A world whose member has just registered.
+    /// Creates a simulation in which the member has just registered.
     pub(crate) fn registered(servers: u8) -> Self {
         let mut world = Self::new(servers);
         world.run_until_registered();
         world
     }
 
-    /// A world whose key servers also know a group that the member does not.
+    /// Creates a simulation whose key servers also serve a group that the member has not joined.
     pub(crate) fn with_spare_group(servers: u8, group_id: u32) -> Self {
         let mut world = Self::new(servers);
         let mut group = Group::new(group_id, world.now);
@@ -210,7 +211,7 @@ impl World {
         world
     }
 
-    /// As [`World::with_spare_group`], with the member just registered.
+    /// Calls [`World::with_spare_group`] and runs until the member has registered.
     pub(crate) fn registered_with_spare_group(servers: u8, group_id: u32) -> Self {
         let mut world = Self::with_spare_group(servers, group_id);
         world.run_until_registered();
@@ -228,12 +229,12 @@ impl World {
         panic!("no registration within ten minutes: {:?}", self.events);
     }
 
-    /// State of the first group.
+    /// Returns the status of the first group.
     pub(crate) fn status(&self) -> GroupReport {
         self.member.status(self.now).remove(0)
     }
 
-    /// SPIs that the packet path holds.
+    /// Returns the SPIs of all SAs in the data plane.
     pub(crate) fn spis(&self) -> Vec<u32> {
         let plane = self.member.data_plane();
         plane.associations.iter().map(|sa| sa.spi.0).collect()
@@ -247,7 +248,7 @@ impl World {
         self.events.iter().any(wanted)
     }
 
-    /// Hands datagrams of a rekey to the member as if the first key server had sent them.
+    /// Delivers rekey datagrams to the member from the first key server's address.
     pub(crate) fn deliver_rekey(&mut self, datagrams: &[Vec<u8>]) {
         for datagram in datagrams {
             self.member.handle_datagram(
@@ -262,7 +263,7 @@ impl World {
         self.collect();
     }
 
-    /// Lets the first key server rekey the member over its IKE SA.
+    /// Sends an in-band rekey from the first key server.
     pub(crate) fn rekey_inband(&mut self, rekey: &responder::InbandRekey) {
         let ike_sa = self.ike_sa.expect("a registration");
         self.servers[0]
@@ -272,7 +273,7 @@ impl World {
         self.run_for(4 * DELAY);
     }
 
-    /// Lets the world run for `time`.
+    /// Runs the simulation for `time`.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -436,7 +437,8 @@ impl World {
             server.heard += 1;
             if let Ok(question) = rekey::time::parse(&flight.payload) {
                 let key = self.acknowledgement_key.as_ref().expect("a registration");
-                // Only the key of the last registration is kept, so checks for other groups get no response.
+                // Only the key of the last registration is kept, so checks for other groups get no
+                // response.
                 if question.rekey_position().is_some() && !question.verify(key) {
                     return;
                 }

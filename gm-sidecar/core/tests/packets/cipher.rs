@@ -1,4 +1,4 @@
-//! RustCrypto's ciphers for the packet path: they share no code with those the product uses.
+//! RustCrypto ciphers for the packet path tests. They share no code with the production ciphers.
 
 use aes_gcm::aead::{AeadInOut, KeyInit, Nonce, Tag, consts::U12, consts::U16};
 use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
@@ -35,7 +35,7 @@ where
     }
 }
 
-/// The provider; its fingerprints are the first octets of the key, which is fine for tests.
+/// An AEAD provider for tests only: its fingerprint is the first 16 bytes of the key.
 pub(crate) struct RustCrypto;
 
 impl AeadProvider for RustCrypto {

@@ -1,4 +1,4 @@
-//! Input that means harm: nothing panics, nothing passes that should not.
+//! Property tests that malformed and malicious input never causes a panic or is wrongly accepted.
 
 use std::time::Instant;
 
@@ -24,7 +24,7 @@ proptest! {
     fn a_spoilt_super_packet_is_handled(
         plan in plans(), size in 0usize..2000,
         spoils in proptest::collection::vec((0usize..120, any::<u8>()), 0..6),
-        // Half of them whole: hardly any packet that lost its end is sealed.
+        // Leave half of the packets untruncated, because truncated packets are rarely sealed.
         cut in prop_oneof![Just(0usize), 0usize..100],
     ) {
         let (virtio, packet) = super_packet(&plan, size);

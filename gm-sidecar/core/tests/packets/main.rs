@@ -1,5 +1,5 @@
-//! The packet path from TUN to wire and back, held against independent ciphers, plainly built
-//! packets and the reference values; and against input that means harm.
+//! End-to-end tests of the packet path, using independent ciphers, independently built packets,
+//! reference vectors and malicious input.
 
 mod cipher;
 mod hostile;

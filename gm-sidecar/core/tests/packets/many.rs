@@ -1,4 +1,4 @@
-//! Several groups, several receivers: which SA carries what, and who can open it.
+//! Tests for SA selection and decryption with multiple groups, senders and receivers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use super::cipher::RustCrypto;
 use super::packet::{Plan, V4, checksum, put};
 use super::world::{Member, association, outer, selector};
 
-/// A rule for datagrams to one port between the hosts of every plan.
+/// Returns a rule that protects UDP traffic to `port` between the default test hosts.
 fn to_port(port: u16, association: u16) -> Rule {
     let mut selector = selector([V4.0.into(), V4.0.into()], [V4.1.into(), V4.1.into()]);
     selector.protocol = Some(17);
@@ -35,7 +35,7 @@ fn datagram_to(port: u16) -> Vec<u8> {
     .build()
 }
 
-/// The SPI of the only packet that was sent.
+/// Asserts that exactly one packet was sent, removes it and returns its SPI.
 fn sent_under(member: &mut Member) -> u32 {
     let packets = member.wire.packets();
     member.wire.bursts.clear();
@@ -67,7 +67,7 @@ fn each_flow_of_a_member_of_two_groups_uses_the_sa_of_its_own_group() {
         assert_eq!(member.seal(&datagram_to(port)), Outcome::Sealed(1));
         assert_eq!(sent_under(&mut member), spi, "port {port}");
     }
-    // Without the first group the second one goes on with the SA it had.
+    // After the first group is removed, the second group keeps using its SA.
     member.plane.groups.remove(0);
     member.plane.associations = vec![of_group(0x2002, 0)];
     member.install();
@@ -125,7 +125,7 @@ fn whoever_the_route_leads_to_can_open_the_next_packet() {
         receiver.open(&outer(&route), &sealed)
     };
     assert_eq!(deliver(&mut first), Ok(packet.clone()));
-    // The route moves: nothing was agreed with the second one, and nothing is.
+    // After a route change, the second receiver can decrypt without any negotiation.
     assert_eq!(deliver(&mut second), Ok(packet.clone()));
     assert_eq!(deliver(&mut first), Ok(packet.clone()));
 }
@@ -145,7 +145,7 @@ fn ten_thousand_senders_share_one_sa_and_cost_a_receiver_a_window_each() {
         let (route, sealed, _) = sender.wire.bursts.pop().expect("sealed");
         assert_eq!(receiver.open(&outer(&route), &sealed), Ok(packet.clone()));
     }
-    // One for each IP version, as with a single sender.
+    // The receiver still has only one SA per IP version.
     assert_eq!(receiver.installed.associations().len(), 2);
     let mut used = windows.map(|spi, _, _| spi);
     assert_eq!(used.len(), SENDERS as usize);
@@ -172,7 +172,7 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
         put(&mut packet, 10, 0);
         let sum = checksum(&[&packet[..20]]);
         put(&mut packet, 10, sum);
-        // No checksum of the datagram (RFC 768): its address was changed above.
+        // Disable the UDP checksum (RFC 768), because the destination address was changed above.
         put(&mut packet, 26, 0);
         assert_eq!(sender.seal(&packet), Outcome::Sealed(1));
         let (route, sealed, _) = sender.wire.bursts.last().cloned().expect("sealed");

@@ -1,4 +1,4 @@
-//! Whom the receiving half names when anti-replay refuses a packet.
+//! Tests for identifying the sender of packets that fail an anti-replay check.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,8 @@ fn sealed_by(sender: &mut Member) -> (Outer, Vec<u8>) {
     (outer(&route), packet)
 }
 
-/// Why `receiver` refuses a packet, and whom it names.
+/// Asserts that `receiver` rejects the packet. Returns the drop reason and the reported offender,
+/// if any.
 fn refused(
     receiver: &mut Member,
     outer: &Outer,
@@ -89,7 +90,7 @@ fn a_forged_packet_accuses_nobody() {
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
     let (outer, mut packet) = sealed_by(&mut sender);
     receiver.open(&outer, &packet).expect("new");
-    // Counter and Sender-ID are those of a packet that came; only the ICV says that this is another one.
+    // Forge a packet that differs from the received packet only in its ICV.
     *packet.last_mut().expect("an ICV") ^= 1;
     assert_eq!(
         refused(&mut receiver, &outer, &packet),

@@ -1,6 +1,6 @@
-//! Packets, built plainly: word-by-word checksums, no code of the packet path.
+//! A simple test packet builder that shares no code with the packet path.
 
-/// RFC 1071 §4.1.
+/// Computes the Internet checksum word by word (RFC 1071 §4.1).
 pub(crate) fn checksum(parts: &[&[u8]]) -> u16 {
     let mut sum = 0u32;
     for part in parts {
@@ -18,7 +18,7 @@ pub(crate) fn put(packet: &mut [u8], at: usize, word: u16) {
     packet[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
-/// What a packet is about.
+/// The header fields and payload of a test packet.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) v6: bool,
@@ -59,7 +59,7 @@ pub(crate) fn v6(last: u8) -> [u8; 16] {
 }
 
 impl Plan {
-    /// The packet, every checksum right.
+    /// Builds the packet with valid checksums.
     pub(crate) fn build(&self) -> Vec<u8> {
         let mut upper = Vec::new();
         upper.extend(self.ports.0.to_be_bytes());

@@ -1,4 +1,4 @@
-//! What is learned of paths: from routers, and from senders that send again.
+//! Tests for path MTU discovery from ICMP errors and from TCP retransmissions.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::packet::{Plan, V4, checksum, put};
 use super::sending::{member, received};
 use super::world::{Member, selector};
 
-/// Reports of Linux 6.18 about packets of a gateway of ours, as captured: ESP in UDP between hosts behind two members.
+/// ICMP "packet too big" errors captured from Linux 6.18. They quote ESP-in-UDP packets between
+/// hosts behind two getvpn gateways.
 const LINUX_V4: &str = include_str!("linux_too_big_ipv4.hex");
 const LINUX_V6: &str = include_str!("linux_too_big_ipv6.hex");
 
@@ -47,7 +48,8 @@ fn reports_of_linux_routers_are_read() {
         for at in 0..report.len() {
             let mut damaged = report.clone();
             damaged[at] ^= 0x10;
-            // Of the outer header only what says where the rest lies, and for IPv6 the addresses, is looked at.
+            // Corruption in the outer IP header may go undetected. Only its structural fields and,
+            // for IPv6, its addresses are checked.
             if at >= 40 {
                 assert_eq!(PathReport::read(&damaged), None, "octet {at}");
             }
@@ -56,7 +58,7 @@ fn reports_of_linux_routers_are_read() {
     }
 }
 
-/// What a router says of the packet that `member` sent last, when the next link carries `octets`.
+/// Builds a router's ICMP error for the last packet that `member` sent, with next-hop MTU `mtu`.
 fn report(member: &Member, octets: usize) -> Vec<u8> {
     let (route, burst, _) = member.wire.bursts.last().expect("sent");
     let udp = route.encapsulation == Encapsulation::Udp;
@@ -150,7 +152,7 @@ fn only_a_report_that_quotes_a_packet_as_we_sent_it_counts() {
                     .iter()
                     .any(|report| report.concerns(&member.installed))
             );
-            // A router may quote no more than the begin of ESP.
+            // A router may truncate the quote before the IV.
             assert!(PathReport { iv: None, ..read }.concerns(&member.installed));
             member.change(|sa| {
                 sa.encapsulation = encapsulation;
@@ -199,7 +201,7 @@ fn a_sender_hears_of_a_path_in_its_own_terms_and_its_tcp_goes_on_at_once() {
             .flat_map(|piece| piece[headers..].to_vec())
             .collect();
         assert_eq!(payload, segment.payload);
-        // Each is told what fits: as much as the larger of the pieces has.
+        // Both ICMP errors report the inner MTU, which equals the size of the first TCP segment.
         assert_eq!(member.wire.replies.len(), 2);
         for reply in &member.wire.replies {
             let said = if v6 { &reply[46..48] } else { &reply[26..28] };

@@ -1,4 +1,4 @@
-//! From the wire to the TUN.
+//! Tests for inbound packet processing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use super::cipher::RustCrypto;
 use super::packet::{Plan, V4, checksum, put};
 use super::world::{Member, association, everything, outer, selector};
 
-/// A sender, a receiver, and one sealed packet with its outer header.
+/// A sending and a receiving member with the same keys.
 struct Scene {
     sender: Member,
     receiver: Member,
@@ -215,7 +215,8 @@ fn outer_and_inner_addresses_must_agree() {
             ..outer
         },
     ] {
-        // Another receiver each time: the first refusal has used the counter.
+        // Use a new receiver each time, because the rejected packet still advances the replay
+        // window.
         let mut receiver = Member::new(2, scene.sender.now);
         assert_eq!(
             receiver.open(&outer, &packet),
@@ -233,7 +234,7 @@ fn multicast_that_comes_by_unicast_is_taken_only_where_copies_are_made() {
         put(&mut packet, 10, 0);
         let sum = checksum(&[&packet[..20]]);
         put(&mut packet, 10, sum);
-        // A datagram without a checksum of its own.
+        // Disable the UDP checksum.
         put(&mut packet, 26, 0);
         packet
     };
@@ -250,9 +251,9 @@ fn multicast_that_comes_by_unicast_is_taken_only_where_copies_are_made() {
     let mut receiver = Member::new(2, scene.sender.now);
     receiver.inbound.accept_copies(true);
     assert!(receiver.open(&copy, &packet).is_ok());
-    // The same packet a second time is a repetition, whichever way it comes.
+    // The same packet is a replay even if it now arrives by multicast.
     assert_eq!(receiver.open(&outer, &packet), Err(DropReason::Replayed));
-    // Its source must be the sender's all the same, and unicast stays where it was sent to.
+    // The outer source must still match, and so must the outer destination of unicast packets.
     let (outer, packet) = scene.seal_packet(&stream());
     let foreign = Outer {
         source: [10, 0, 0, 9].into(),
@@ -297,7 +298,7 @@ fn a_packet_its_sa_is_not_for_is_refused() {
         scene.pass(&Plan::default()),
         Err(DropReason::SelectorMismatch)
     );
-    // Our own exclusions are no business of the sender's.
+    // The receiver's local bypass list does not apply to inbound ESP packets.
     scene.receiver.plane.groups[0].rules = everything();
     scene.receiver.plane.local_bypass = vec![selector(host, peer)];
     scene.receiver.install();
@@ -313,7 +314,8 @@ fn while_a_list_takes_over_a_packet_may_follow_either() {
     scene.receiver.plane.groups[0].other_list = Some(everything());
     scene.receiver.install();
     assert!(scene.pass(&Plan::default()).is_ok());
-    // And who has changed to a list that leaves the flow clear encrypts what was on its way.
+    // A sender whose new list no longer protects the flow still encrypts packets that were already
+    // queued.
     scene.sender.plane.groups[0].rules = Vec::new();
     scene.sender.plane.groups[0].other_list = Some(everything());
     scene.sender.install();
@@ -415,7 +417,7 @@ fn groups_with_one_spi_are_told_apart_by_addresses() {
         }],
         ..ours.clone()
     };
-    // The same SPI, another key, in a group that comes first.
+    // Give the first group an SA with the same SPI but a different key.
     let mut colliding = association(0x4001, Family::V4, 2, now);
     colliding.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 octets");
     let mut own = association(0x4001, Family::V4, 2, now);
@@ -423,7 +425,7 @@ fn groups_with_one_spi_are_told_apart_by_addresses() {
     receiver.plane.groups = vec![foreign, ours];
     receiver.plane.associations = vec![Arc::new(colliding), Arc::new(own)];
     receiver.install();
-    // A packet of the other group with the same Sender-ID and counter.
+    // Send a packet in the other group with the same Sender-ID and counter.
     let mut stranger = Member::new(1, now);
     stranger.change(|sa| {
         sa.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 octets");
@@ -473,7 +475,7 @@ fn the_numbers_of_a_single_sender_go_on_under_another_sender_id() {
     }
 }
 
-/// Seals any text under the receiver's key, as only a faulty member could.
+/// Seals arbitrary plaintext with the receiver's key, to simulate a faulty member.
 fn forge(receiver: &Member, text: &[u8]) -> (Outer, Vec<u8>) {
     let sa = &receiver.plane.associations[0];
     let mut packet = sa.spi.0.to_be_bytes().to_vec();
@@ -504,7 +506,7 @@ fn forge(receiver: &Member, text: &[u8]) -> (Outer, Vec<u8>) {
 
 #[test]
 fn trailers_of_a_faulty_member_are_refused_by_name() {
-    let inner = Plan::default().build(); // 33 octets
+    let inner = Plan::default().build(); // 33 bytes
     let with = |tail: &[u8]| [&inner[..], tail].concat();
     let cases = [
         (with(&[1, 1, 4]), None),

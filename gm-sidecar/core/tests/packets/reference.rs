@@ -1,4 +1,4 @@
-//! The ESP packet of the protocol reference, whose values were checked with tshark.
+//! Tests against the ESP test vector of the protocol reference, which was verified with tshark.
 
 use std::time::Instant;
 

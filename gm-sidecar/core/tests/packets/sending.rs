@@ -1,4 +1,4 @@
-//! From the TUN to the wire.
+//! Tests for outbound packet processing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(crate) fn member() -> Member {
     Member::new(1, Instant::now())
 }
 
-/// What a second member makes of everything the first one sent.
+/// Decrypts everything that `from` sent on a second member, and returns the inner packets.
 pub(crate) fn received(from: &Member) -> Vec<Vec<u8>> {
     let mut receiver = Member::new(2, from.now);
     receiver.plane.associations = from
@@ -112,7 +112,8 @@ fn interleaved_destinations_still_leave_in_trains_and_in_order() {
     }
     assert_eq!(arrived.len(), sent.len());
 
-    // With fewer destinations than open bursts each has one burst.
+    // If the destinations fit within the limit of open bursts, each destination gets a single
+    // burst.
     member.wire.bursts.clear();
     for at in 0..60u8 {
         let mut packet = Plan {
@@ -131,7 +132,8 @@ fn interleaved_destinations_still_leave_in_trains_and_in_order() {
     assert_eq!(member.wire.bursts.len(), 6);
 }
 
-/// The counter says when a packet was sealed; a receiver's window looks back only so far.
+/// Checks that packets are sent in nearly the order of their counters, so that they stay within the
+/// receiver's replay window.
 #[test]
 fn no_packet_waits_while_thousands_are_sent() {
     let mut member = member();
@@ -211,7 +213,7 @@ fn no_counter_repeats_over_swaps_of_the_data_plane() {
             500,
         );
         member.seal_with(virtio, &packet);
-        member.change(|_| {}); // new SA objects, the same keys
+        member.change(|_| {}); // Reinstall the same keys as new SA objects.
     }
     for packet in member.wire.packets() {
         assert!(seen.insert(packet[8..16].to_vec()), "an IV repeats");
@@ -317,7 +319,7 @@ fn a_staged_key_is_used_from_its_activation_and_none_after_the_last_ends() {
 fn a_counter_that_ends_stops_the_sender() {
     let mut member = member();
     member.change(|sa| sa.sender_id_bits = 32);
-    // 2^32 - 1 numbers; all but the last handful are taken by somebody else.
+    // Reserve all but the last two values of the 32-bit counter.
     let sa = member.installed.sealing(0, 1, Family::V4, member.now);
     let (_, counter) = sa.expect("an SA").sender(0).expect("ours");
     counter

@@ -1,4 +1,4 @@
-//! Packets that do not fit their path.
+//! Tests for packets that exceed the path MTU.
 
 use std::time::Duration;
 
@@ -198,7 +198,7 @@ fn the_segment_size_of_a_new_connection_is_lowered() {
     member.seal(&plan.build());
     let largest = usize::from(member.installed.inner_mtu());
     let mut expected = plan;
-    // The IPv4 SA alone decides for an IPv4 connection.
+    // The MSS of an IPv4 connection depends only on the IPv4 SA's overhead.
     let fits = 1500 - 20 - 8 - 16 - 16 - 2;
     assert!(fits >= largest);
     expected.options[2..].copy_from_slice(&1396_u16.to_be_bytes());

@@ -1,4 +1,4 @@
-//! The endpoints that a pod selects for a Service.
+//! Tests for a pod's selection of Service endpoints.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,8 @@ fn frontend() -> Frontend {
     Frontend::new(ServiceProtocol::Tcp, Some(CLUSTER_IP.into()), 80)
 }
 
-/// Updates the Service, and returns the ports of the selected endpoints. `None` means that the node translates it.
+/// Updates the Service, and returns the ports of the selected endpoints. `None` means that the node
+/// translates it.
 fn select(translations: &mut Translations, frontend: &Frontend, ports: &[u16]) -> Option<Vec<u16>> {
     let endpoint =
         |port: &u16| SocketAddr::from(([10, 244, 0, port.to_le_bytes()[0]], *port)).into();

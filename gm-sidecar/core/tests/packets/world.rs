@@ -1,4 +1,4 @@
-//! Two members without a network: what one seals is handed to the other.
+//! Test harness that passes sealed packets directly between members, without a network.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use super::cipher::RustCrypto;
 
 pub(crate) const LINK_MTU: u16 = 1500;
 
-/// Everything that was sent, and every answer for the TUN.
+/// A packet sink that records all sent bursts and all ICMP errors for the TUN device.
 #[derive(Default)]
 pub(crate) struct Wire {
     pub(crate) bursts: Vec<(Route, Vec<u8>, usize)>,
@@ -41,7 +41,7 @@ impl Carrier for Wire {
 }
 
 impl Wire {
-    /// Every ESP packet by itself.
+    /// Returns the sent bursts, split into individual ESP packets.
     pub(crate) fn packets(&self) -> Vec<Vec<u8>> {
         self.bursts
             .iter()
@@ -114,7 +114,8 @@ pub(crate) fn association(
 }
 
 impl Member {
-    /// A member with one SA for each version (SPIs 0x400 and 0x600) and a list that encrypts all.
+    /// Creates a member with an IPv4 SA (SPI 0x4001), an IPv6 SA (SPI 0x6002) and rules that
+    /// encrypt all traffic.
     pub(crate) fn new(sender: u32, now: Instant) -> Self {
         let plane = DataPlane {
             groups: vec![Group {
@@ -150,7 +151,7 @@ impl Member {
         member
     }
 
-    /// Puts `plane` in force.
+    /// Compiles and installs `self.plane`.
     pub(crate) fn install(&mut self) {
         self.generation += 1;
         self.installed = Installed::new(
@@ -163,7 +164,7 @@ impl Member {
         .expect("sound");
     }
 
-    /// Changes the SAs and puts them in force.
+    /// Recreates the default SAs, applies `change` to each, and installs them.
     pub(crate) fn change(&mut self, change: impl Fn(&mut SecurityAssociation)) {
         let (now, sender) = (
             self.now,
@@ -182,7 +183,7 @@ impl Member {
         self.install();
     }
 
-    /// Takes a packet from the TUN and flushes.
+    /// Processes a packet as if read from the TUN device, then flushes.
     pub(crate) fn seal_with(&mut self, virtio: VirtioHeader, packet: &[u8]) -> Outcome {
         let mut read = virtio.write().to_vec();
         read.extend_from_slice(packet);
@@ -197,7 +198,7 @@ impl Member {
         self.seal_with(VirtioHeader::PLAIN, packet)
     }
 
-    /// Takes an ESP packet from the wire; the inner packet when it may pass.
+    /// Processes an inbound ESP packet. Returns the inner packet or the drop reason.
     pub(crate) fn open(&mut self, outer: &Outer, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
         let mut packet = packet.to_vec();
         let place: Range<usize> = self
@@ -208,7 +209,7 @@ impl Member {
     }
 }
 
-/// The outer header a route leads to.
+/// Returns the outer header that a receiver sees for a packet sent on `route`.
 pub(crate) fn outer(route: &Route) -> Outer {
     Outer {
         source: route.source,

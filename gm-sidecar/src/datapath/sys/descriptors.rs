@@ -1,4 +1,4 @@
-//! Open files on their way to another process.
+//! Sends and receives file descriptors on Unix sockets (`SCM_RIGHTS`).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
-/// Sends one octet, and with it a file.
+/// Sends a one-byte tag with a file descriptor attached.
 pub(in crate::datapath) fn send_file(
     to: &UnixStream,
     octet: u8,
@@ -23,7 +23,7 @@ pub(in crate::datapath) fn send_file(
     Ok(())
 }
 
-/// Receives one octet, and the file that came with it.
+/// Receives a one-byte tag and the attached file descriptor, if any.
 pub(in crate::datapath) fn receive_file(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let (mut octet, mut room) = ([0], nix::cmsg_space!(RawFd));
     let mut parts = [IoSliceMut::new(&mut octet)];
@@ -36,7 +36,7 @@ pub(in crate::datapath) fn receive_file(from: &UnixStream) -> io::Result<(u8, Op
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(all) = control {
             for one in all {
-                // SAFETY: the kernel has just made this descriptor for us, and nothing else knows of it.
+                // SAFETY: the kernel has just created this descriptor, so it has no other owner.
                 file = Some(unsafe { OwnedFd::from_raw_fd(one) });
             }
         }

@@ -1,7 +1,7 @@
-//! System calls that no safe wrapper offers: the TUN's offloads, and messages with control data whose room is
-//! fixed, so that nothing is allocated per packet.
+//! System calls that have no safe wrapper: TUN offloads, and socket I/O with fixed-size control
+//! message buffers that avoid per-packet allocation.
 //!
-//! The only module of this crate with unsafe code.
+//! This is the only module of the crate with unsafe code.
 #![allow(unsafe_code)]
 
 mod descriptors;
@@ -21,24 +21,25 @@ pub(super) use send::{Marks, send, send_each, send_frames};
 pub(crate) use source::join_source;
 pub(super) use tun::{bring_up, offload, open_tun, set_mtu};
 
-/// Octets of control data: two addresses' worth of packet information and three integers, with room to spare.
+/// Size of the control message buffer, in bytes. More than enough for two `pktinfo` structures and
+/// three integers.
 const CONTROL: usize = 256;
 
-/// Control data; the kernel wants it aligned like a `cmsghdr`.
+/// Control message buffer, aligned for `cmsghdr` as the kernel requires.
 #[repr(C, align(8))]
 struct Control {
     room: [u8; CONTROL],
     used: usize,
 }
 
-/// Sets an integer option.
+/// Sets an integer socket option.
 pub(super) fn set_option(
     socket: RawFd,
     level: libc::c_int,
     option: libc::c_int,
     value: libc::c_int,
 ) -> io::Result<()> {
-    // SAFETY: the pointer is to an integer that lives for the call, and its size is given.
+    // SAFETY: `value` outlives the call, and the length passed is its size.
     let result = unsafe {
         libc::setsockopt(
             socket,
@@ -51,7 +52,7 @@ pub(super) fn set_option(
     check(result).map(drop)
 }
 
-/// The path MTU a connected socket has learned.
+/// Returns the path MTU of a connected socket.
 pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
     let mut value: libc::c_int = 0;
     let mut length = size_of::<libc::c_int>() as libc::socklen_t;
@@ -60,7 +61,7 @@ pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
     } else {
         (libc::IPPROTO_IP, libc::IP_MTU)
     };
-    // SAFETY: both pointers are to values that live for the call; the length is the value's.
+    // SAFETY: `value` and `length` outlive the call, and `length` is the size of `value`.
     check(unsafe {
         libc::getsockopt(
             socket,
@@ -73,7 +74,8 @@ pub(super) fn path_mtu(socket: RawFd, v6: bool) -> io::Result<u16> {
     Ok(u16::try_from(value).unwrap_or(u16::MAX))
 }
 
-/// Where IPv4 packets go, or come from, on an Ethernet: an interface, 0 for all, and a hardware address.
+/// Builds a packet socket address for IPv4 over Ethernet from an interface index (0 for all) and a
+/// MAC address.
 pub(super) fn ethernet(interface: u32, address: [u8; 6]) -> libc::sockaddr_ll {
     let [a, b, c, d, e, f] = address;
     libc::sockaddr_ll {

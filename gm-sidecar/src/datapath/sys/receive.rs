@@ -1,4 +1,4 @@
-//! Receiving datagrams with what their outer headers said.
+//! Receives datagrams together with the addresses and traffic class of their outer headers.
 
 use std::io;
 use std::mem::{size_of, size_of_val, zeroed};
@@ -7,25 +7,26 @@ use std::os::fd::RawFd;
 
 use super::{CONTROL, Control, check, check_size, ethernet};
 
-/// A received datagram, or several of one flow that the kernel joined.
+/// Metadata of a received datagram or GRO batch.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::datapath) struct Received {
-    /// Octets received.
+    /// Bytes received.
     pub(in crate::datapath) length: usize,
-    /// Octets of each datagram but perhaps the last; `length` for a lone one.
+    /// GRO segment size in bytes, or `length` for a single datagram. The last segment may be
+    /// shorter.
     pub(in crate::datapath) segment: usize,
     pub(in crate::datapath) source: SocketAddr,
-    /// Where it was sent to.
+    /// Destination address in the outer header.
     pub(in crate::datapath) destination: IpAddr,
     pub(in crate::datapath) traffic_class: u8,
-    /// It was longer than the buffer.
+    /// Whether the datagram was longer than the buffer.
     pub(in crate::datapath) truncated: bool,
 }
 
-/// Receives without waiting.
-/// Errors: The kernel's answer; `WouldBlock` when nothing waits.
+/// Receives a datagram or GRO batch without blocking. Errors: Returns the OS error, which is
+/// `WouldBlock` if the socket is empty.
 pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
-    // SAFETY: both are plain data for which all zeros is a value.
+    // SAFETY: all-zero bytes are valid for `sockaddr_storage` and `msghdr`.
     let (mut name, mut message): (libc::sockaddr_storage, libc::msghdr) =
         unsafe { (zeroed(), zeroed()) };
     let mut control = Control {
@@ -42,7 +43,7 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
     message.msg_iovlen = 1;
     message.msg_control = control.room.as_mut_ptr().cast();
     message.msg_controllen = control.used;
-    // SAFETY: all parts outlive the call and have the lengths given.
+    // SAFETY: all buffers that `message` points to outlive the call and have the stated lengths.
     let length =
         check_size(unsafe { libc::recvmsg(socket, &raw mut message, libc::MSG_DONTWAIT) })?;
     let source = socket_address(&name)
@@ -55,8 +56,9 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
         traffic_class: 0,
         truncated: message.msg_flags & libc::MSG_TRUNC != 0,
     };
-    // SAFETY: the control buffer was filled by the kernel; CMSG_FIRSTHDR and CMSG_NXTHDR stay inside `msg_controllen`,
-    // and each value is read with the type its level and type call for, without assuming alignment.
+    // SAFETY: the kernel filled the control buffer, and `CMSG_FIRSTHDR` and `CMSG_NXTHDR` stay
+    // within `msg_controllen`. Each value is read unaligned, as the type that matches its
+    // `cmsg_level` and `cmsg_type`.
     unsafe {
         let mut header = libc::CMSG_FIRSTHDR(&raw const message);
         while let Some(found) = header.as_ref() {
@@ -90,13 +92,13 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
     Ok(received)
 }
 
-/// Packets that are received at once at most.
+/// Maximum number of packets per `recvmmsg` call.
 pub(in crate::datapath) const AT_ONCE: usize = 64;
 
-/// Has a packet socket receive IPv4 packets from every interface, from now on.
+/// Binds a packet socket so that it receives IPv4 packets from all interfaces.
 pub(in crate::datapath) fn receive_ipv4_frames(socket: RawFd) -> io::Result<()> {
     let address = ethernet(0, [0; 6]);
-    // SAFETY: the pointer is to an address that lives for the call, and its size is given.
+    // SAFETY: `address` outlives the call, and the length passed is its size.
     check(unsafe {
         libc::bind(
             socket,
@@ -107,16 +109,16 @@ pub(in crate::datapath) fn receive_ipv4_frames(socket: RawFd) -> io::Result<()> 
     .map(drop)
 }
 
-/// Receives the packets that wait on a packet socket, each into a part of the buffer that has `most` octets. Answers their lengths;
-/// one that was longer than its part has none.
-/// Errors: The kernel's answer; `WouldBlock` when nothing waits.
+/// Receives pending packets from a packet socket, each into its own `slot_len`-byte slot of
+/// `buffer`. Returns the packet lengths, with 0 for a truncated packet. Errors: Returns the OS
+/// error, which is `WouldBlock` if the socket is empty.
 pub(in crate::datapath) fn receive_several<'a>(
     socket: RawFd,
     buffer: &mut [u8],
     most: usize,
     lengths: &'a mut [usize],
 ) -> io::Result<&'a [usize]> {
-    // SAFETY: both are plain data for which all zeros is a value.
+    // SAFETY: all-zero bytes are valid for `iovec` and `mmsghdr`.
     let (mut parts, mut messages): ([libc::iovec; AT_ONCE], [libc::mmsghdr; AT_ONCE]) =
         unsafe { (zeroed(), zeroed()) };
     let mut count = 0;
@@ -132,8 +134,8 @@ pub(in crate::datapath) fn receive_several<'a>(
         message.msg_hdr.msg_iovlen = 1;
         count += 1;
     }
-    // SAFETY: each of the first `count` messages points to its own iovec, which points to a part of the buffer of its own. All outlive
-    // the call.
+    // SAFETY: each of the first `count` messages points to its own iovec, and each iovec to a
+    // distinct slot of `buffer`. The iovecs and the buffer outlive the call.
     let received = unsafe {
         libc::recvmmsg(
             socket,
@@ -166,13 +168,15 @@ fn socket_address(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
     let storage: *const libc::sockaddr_storage = name;
     match libc::c_int::from(name.ss_family) {
         libc::AF_INET => {
-            // SAFETY: the family says that the storage holds a sockaddr_in, which is smaller.
+            // SAFETY: the family is `AF_INET`, so the storage holds a `sockaddr_in`, which is
+            // smaller than the storage.
             let address: libc::sockaddr_in = unsafe { std::ptr::read(storage.cast()) };
             let ip = Ipv4Addr::from(address.sin_addr.s_addr.to_ne_bytes());
             Some(SocketAddr::new(ip.into(), u16::from_be(address.sin_port)))
         }
         libc::AF_INET6 => {
-            // SAFETY: the family says that the storage holds a sockaddr_in6, which is smaller.
+            // SAFETY: the family is `AF_INET6`, so the storage holds a `sockaddr_in6`, which is
+            // smaller than the storage.
             let address: libc::sockaddr_in6 = unsafe { std::ptr::read(storage.cast()) };
             let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
             Some(SocketAddr::new(ip.into(), u16::from_be(address.sin6_port)))

@@ -1,4 +1,4 @@
-//! Sending datagrams with what their outer headers are to say.
+//! Sends datagrams with per-packet outer header fields.
 
 use std::io;
 use std::mem::{size_of, zeroed};
@@ -10,22 +10,22 @@ use gm_core::sad::MOST_SEGMENTS;
 
 use super::{CONTROL, Control, check_size};
 
-/// Hop limit of IKE messages, as the kernel's own.
+/// Hop limit of IKE messages, equal to the kernel's default.
 const IKE_HOP_LIMIT: u8 = 64;
 
-/// What the outer header of outgoing packets says besides addresses.
+/// Outer header fields and other per-send options, passed to the kernel as control messages.
 #[derive(Clone, Copy)]
 pub(in crate::datapath) struct Marks {
     pub(in crate::datapath) source: IpAddr,
     pub(in crate::datapath) traffic_class: u8,
     pub(in crate::datapath) hop_limit: u8,
-    /// Octets of each datagram of a burst; `None` for one datagram.
+    /// GSO segment size in bytes, or `None` for a single datagram.
     pub(in crate::datapath) segment: Option<u16>,
-    /// Interface for multicast; 0 leaves it to the routes.
+    /// Interface index for multicast, or 0 to use the routing table.
     pub(in crate::datapath) interface: u32,
 }
 
-/// Sends one datagram, or a burst of them.
+/// Sends one datagram or one GSO batch.
 pub(in crate::datapath) fn send(
     socket: RawFd,
     to: SocketAddr,
@@ -36,11 +36,13 @@ pub(in crate::datapath) fn send(
     let mut control = Control::of(marks);
     let mut part = part(octets);
     let message = outgoing(&address, &mut control, &mut part);
-    // SAFETY: name, iovec and control data outlive the call and have the lengths given; the kernel only reads them.
+    // SAFETY: name, iovec and control data outlive the call and have the lengths given; the kernel
+    // only reads them.
     check_size(unsafe { libc::sendmsg(socket, &raw const message, libc::MSG_NOSIGNAL) }).map(drop)
 }
 
-/// Sends an IKE message from our address `source`, whatever the routes would choose.
+/// Sends an IKE message from the local address `source`, overriding the kernel's source address
+/// selection.
 pub(crate) fn send_ike(
     socket: RawFd,
     source: IpAddr,
@@ -57,9 +59,9 @@ pub(crate) fn send_ike(
     send(socket, to, &marks, message)
 }
 
-/// Sends the packets of a burst, each of `segment` octets but perhaps the last, as datagrams of
-/// their own with as few system calls as possible.
-/// Errors: The kernel's answer to the first one it refuses; those before are sent.
+/// Splits `burst` into datagrams of `segment_size` bytes (the last may be shorter) and sends them
+/// with `sendmmsg`. Errors: Returns the OS error for the first datagram that fails. Earlier
+/// datagrams have been sent.
 pub(in crate::datapath) fn send_each(
     socket: RawFd,
     to: SocketAddr,
@@ -84,15 +86,17 @@ pub(in crate::datapath) fn send_each(
             *part_of = part(packet);
             message.msg_hdr = outgoing(&address, &mut control, part_of);
         }
-        // SAFETY: each message points to the one name, the one control data and its own iovec, which all outlive the call.
+        // SAFETY: each message points to the shared address and control buffer and to its own
+        // iovec, all of which outlive the call.
         unsafe { send_all(socket, messages.get_mut(..count).unwrap_or_default()) }.1?;
     }
     Ok(())
 }
 
-/// Sends IPv4 packets past the IP stack, out of the interface and to the hardware address in `to`: those of a burst, each of
-/// `segment` octets but perhaps the last, behind the header that `header` gives for its length. Answers how many octets of the
-/// burst have gone.
+/// Sends `burst` on a packet socket to the interface and MAC address in `to`, bypassing the IP
+/// stack. Splits the burst into packets of `segment_size` bytes (the last may be shorter) and
+/// prefixes each with the IPv4 header from `header(length)`. Returns the number of bytes of `burst`
+/// that were sent.
 pub(in crate::datapath) fn send_frames(
     socket: RawFd,
     to: &libc::sockaddr_ll,
@@ -119,8 +123,8 @@ pub(in crate::datapath) fn send_frames(
             message.msg_hdr.msg_iov = parts.as_mut_ptr();
             message.msg_hdr.msg_iovlen = parts.len() as _;
         }
-        // SAFETY: each message points to the one name and to its own iovecs, which point to its header and packet. All outlive the
-        // call.
+        // SAFETY: each message points to `to` and to its own iovecs, which point to its header and
+        // packet. All of these outlive the call.
         let (sent, ended) =
             unsafe { send_all(socket, messages.get_mut(..count).unwrap_or_default()) };
         gone += some.len().min(sent * segment);
@@ -132,21 +136,21 @@ pub(in crate::datapath) fn send_frames(
 }
 
 fn no_messages() -> [libc::mmsghdr; MOST_SEGMENTS] {
-    // SAFETY: an mmsghdr is plain data for which all zeros is a value.
+    // SAFETY: all-zero bytes are valid for `mmsghdr`.
     unsafe { zeroed() }
 }
 
-/// Sends one message after the other: how many have gone, and the kernel's answer to the first one that it refused.
+/// Sends `messages` in order until one fails. Returns the number sent and the OS error, if any.
 ///
 /// # Safety
-/// What the messages point to is there.
+/// All pointers in `messages` must be valid.
 unsafe fn send_all(socket: RawFd, messages: &mut [libc::mmsghdr]) -> (usize, io::Result<()>) {
     let mut gone = 0;
     while let Some(rest) = messages.get_mut(gone..)
         && !rest.is_empty()
     {
-        // SAFETY: the kernel reads what the messages point to, which is there, and writes only `msg_len`; the count is that of the
-        // slice.
+        // SAFETY: the caller guarantees that the messages' pointers are valid. The kernel only
+        // reads through them and writes only `msg_len`. The count is the slice's length.
         let sent = unsafe {
             libc::sendmmsg(
                 socket,
@@ -170,13 +174,13 @@ fn part(octets: &[u8]) -> libc::iovec {
     }
 }
 
-/// A message that points to its arguments: they must outlive its use.
+/// Builds a `msghdr` that points to the arguments, which must outlive its use.
 fn outgoing(
     address: &socket2::SockAddr,
     control: &mut Control,
     part: &mut libc::iovec,
 ) -> libc::msghdr {
-    // SAFETY: a msghdr is plain data for which all zeros is a value.
+    // SAFETY: all-zero bytes are valid for `msghdr`.
     let mut message: libc::msghdr = unsafe { zeroed() };
     message.msg_name = address.as_ptr().cast_mut().cast();
     message.msg_namelen = address.len();
@@ -188,7 +192,7 @@ fn outgoing(
 }
 
 impl Control {
-    /// What an outgoing message says about its outer header.
+    /// Encodes `options` as control messages.
     fn of(marks: &Marks) -> Self {
         let mut control = Self {
             room: [0; CONTROL],
@@ -235,10 +239,10 @@ impl Control {
         control
     }
 
-    /// Appends one message. Its types are plain C structures and integers.
+    /// Appends a control message. `T` must be a plain C struct or an integer.
     fn push<T: Copy>(&mut self, level: libc::c_int, kind: libc::c_int, value: &T) {
         let size = size_of::<T>() as libc::c_uint;
-        // SAFETY: CMSG_SPACE and CMSG_LEN compute; they touch no memory.
+        // SAFETY: `CMSG_SPACE` and `CMSG_LEN` are pure arithmetic and access no memory.
         let (space, length) = unsafe {
             (
                 libc::CMSG_SPACE(size) as usize,
@@ -249,8 +253,9 @@ impl Control {
             self.used + space <= CONTROL,
             "the room was counted for all control messages"
         );
-        // SAFETY: `used` stays inside the room (asserted above) and is a multiple of the alignment the room has,
-        // because CMSG_SPACE rounds up; the value is written behind the header, inside the space just checked.
+        // SAFETY: the assertion above keeps the header and the value that follows it within the
+        // buffer. The header is aligned because the buffer is aligned and `CMSG_SPACE` rounds
+        // `used` up.
         unsafe {
             let header: *mut libc::cmsghdr = self.room.as_mut_ptr().byte_add(self.used).cast();
             (*header).cmsg_level = level;

@@ -1,4 +1,4 @@
-//! Multicast from one source (RFC 3678 §5.1), which no safe wrapper offers for both IP versions.
+//! Source-specific multicast joins (RFC 3678 §5.1). No safe wrapper supports both IP versions.
 
 use std::io;
 use std::mem::size_of_val;
@@ -9,7 +9,8 @@ use socket2::{SockAddr, Socket};
 
 use super::check;
 
-/// Joins the multicast address `group` on the interface with this index, for what `source` sends there.
+/// Joins the source-specific multicast channel (`source`, `group`) on the interface with index
+/// `interface`.
 pub(crate) fn join_source(
     socket: &Socket,
     group: IpAddr,
@@ -25,7 +26,7 @@ pub(crate) fn join_source(
         IpAddr::V4(_) => libc::IPPROTO_IP,
         IpAddr::V6(_) => libc::IPPROTO_IPV6,
     };
-    // SAFETY: the pointer is to a request that lives for the call, and its size is given.
+    // SAFETY: `request` outlives the call, and the length passed is its size.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -40,6 +41,6 @@ pub(crate) fn join_source(
 
 fn storage(address: IpAddr) -> libc::sockaddr_storage {
     let mut storage = SockAddr::from(SocketAddr::new(address, 0)).as_storage();
-    // SAFETY: this is the type that is wrapped.
+    // SAFETY: socket2's storage type wraps a `sockaddr_storage`.
     unsafe { *storage.view_as() }
 }

@@ -1,4 +1,4 @@
-//! What the kernel tells about the host: its addresses, and where networks are.
+//! Reads the host's addresses and routes over rtnetlink.
 
 use std::net::IpAddr;
 
@@ -18,8 +18,8 @@ use crate::network::routing_plan::{
 use crate::network::ways::{Way, Ways};
 
 impl Kernel {
-    /// What our addresses are, on `interfaces` and others, what the main table sends elsewhere; and how many routes of ours
-    /// there are.
+    /// Reads the host's addresses and main routing table, classified by whether they use the
+    /// protected `interfaces`. Also returns the number of our installed routes.
     pub(in crate::network) async fn host(
         &self,
         interfaces: &[String],
@@ -43,7 +43,7 @@ impl Kernel {
                 }
             }
         }
-        // Default routes say nothing about where a network is.
+        // Skip default routes, which do not locate a specific network.
         let networks = |elsewhere: bool| -> Vec<_> {
             let leading_there = ways.iter().filter(|way| way.elsewhere == elsewhere);
             let networks = leading_there.map(|way| way.network);
@@ -82,7 +82,7 @@ impl Kernel {
         Ok(found.iter().map(|found| found.header.index).collect())
     }
 
-    /// The addresses of `interface`, in the kernel's order.
+    /// Returns the addresses of `interface`, in the kernel's order.
     pub(in crate::network) async fn addresses_of(
         &self,
         interface: &str,
@@ -126,7 +126,8 @@ impl Kernel {
     }
 }
 
-/// Where a route leads. One with several ways leads elsewhere when none of them is protected.
+/// Classifies a unicast route by its egress interface. A multipath route is unprotected only if
+/// none of its next hops uses a protected interface.
 fn way(route: &RouteMessage, protected: &[u32]) -> Option<Way> {
     let mut devices = Vec::new();
     let mut metric = 0;
@@ -152,7 +153,8 @@ fn way(route: &RouteMessage, protected: &[u32]) -> Option<Way> {
     })
 }
 
-/// Returns a route and its metric. A route that has no single next hop becomes one that leaves the decision to the next rule.
+/// Converts a kernel route and returns it with its metric. A route without a single plain next hop
+/// becomes a `throw` route.
 fn copy(route: &RouteMessage) -> Option<(u32, Route)> {
     let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
     let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);

@@ -1,4 +1,4 @@
-//! Interfaces: what they are, and the few settings of theirs that are ours to make.
+//! Queries and configures network interfaces over rtnetlink.
 
 use futures::StreamExt;
 use libc::{ENODEV, ENOENT};
@@ -12,7 +12,7 @@ use super::{Kernel, collect, number, refused, settle};
 use crate::network::NetworkError;
 use crate::network::link_attributes::{kind, name};
 
-/// Switches of one device, by number (`linux/if_link.h`, `linux/ip.h`).
+/// Attribute IDs for per-device IPv4 sysctls (`linux/if_link.h`, `linux/ip.h`).
 const IFLA_INET_CONF: u16 = 1;
 const DEVCONF_RP_FILTER: u16 = 8;
 
@@ -44,7 +44,7 @@ impl Kernel {
         Ok(mtu.unwrap_or(1500))
     }
 
-    /// Whether the interface carries multicast (`IFF_MULTICAST`, netdevice(7)).
+    /// Returns whether the interface supports multicast (`IFF_MULTICAST`, netdevice(7)).
     pub(in crate::network) async fn carries_multicast(
         &self,
         interface: &str,
@@ -53,7 +53,8 @@ impl Kernel {
         Ok(flags.contains(LinkFlags::Multicast))
     }
 
-    /// Whether packets can pass through this host: that takes two interfaces that are up, besides loopback and `tun`.
+    /// Returns whether this host could forward packets, which requires two interfaces that are up
+    /// besides loopback and `tun`.
     pub(in crate::network) async fn joins_networks(&self, tun: &str) -> Result<bool, NetworkError> {
         let links = self.links().await?;
         let leads_out = |link: &&LinkMessage| {
@@ -81,7 +82,8 @@ impl Kernel {
         }
     }
 
-    /// Brings the device with this index up; routes into it are refused before. `false` when it was deleted.
+    /// Brings the device up, which the kernel requires before routes can use it. Returns `false` if
+    /// the device no longer exists.
     pub(in crate::network) async fn bring_up(&self, device: u32) -> Result<bool, NetworkError> {
         let message = LinkUnspec::new_with_index(device).up().build();
         let set = self.handle.link().set(message).execute().await;
@@ -93,7 +95,7 @@ impl Kernel {
         settle(set, &[], || format!("bring up device {device}")).map(|()| true)
     }
 
-    /// Sets how many octets of a flow the kernel hands to this device at once.
+    /// Sets the device's maximum GSO size, in bytes.
     pub(in crate::network) async fn set_largest_segmentation(
         &self,
         device: u32,
@@ -107,9 +109,9 @@ impl Kernel {
         })
     }
 
-    /// Sets how `device` checks the way back to the source of an IPv4 packet (`rp_filter`).
+    /// Sets the IPv4 reverse-path filter mode (`rp_filter`) of `device`.
     ///
-    /// The routing socket takes what the file below `/proc/sys` takes, and needs no file system to be writable.
+    /// Uses netlink, which works even if `/proc/sys` is read-only.
     pub(in crate::network) async fn set_reverse_path_check(
         &self,
         device: u32,
@@ -128,7 +130,7 @@ impl Kernel {
         })
     }
 
-    /// Removes the device `name` if it is a TUN device; does nothing when it is not there.
+    /// Deletes the device `name` if it exists and is a TUN device.
     pub(in crate::network) async fn delete_tun(&self, name: &str) -> Result<(), NetworkError> {
         let link = match self.link(name).await {
             Ok(link) => link,

@@ -1,4 +1,4 @@
-//! The routers beside us.
+//! Lists the host's next-hop routers.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,8 @@ use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
 
 impl Kernel {
-    /// The next hops of the main table, each once. A link-local one is left out: nobody calls from there.
+    /// Returns the distinct next hops of the main table. Omits link-local addresses, because no
+    /// connections originate from them.
     pub(in crate::network) async fn next_hops(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -26,7 +27,7 @@ impl Kernel {
     }
 }
 
-/// The next hops of a route, which may have several.
+/// Returns the gateway addresses of a route, including those of multipath next hops.
 fn gateways(route: &RouteMessage) -> Vec<IpAddr> {
     let gateway = |attribute: &RouteAttribute| match attribute {
         RouteAttribute::Gateway(address) => ip_address(address),

@@ -1,4 +1,4 @@
-//! Our routing rules and routes: made, found again and removed.
+//! Adds, lists and removes the member's routing rules and routes.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
@@ -19,7 +19,8 @@ use crate::network::routing_plan::{Route, RouteKind, Rule};
 
 /// Preference of the rule for the main table.
 const MAIN_RULE: u32 = 32_766;
-/// Metric of routes that hold only while there is no other to the same network; larger than the kernel's own for IPv6, 1024.
+/// Metric of fallback routes, which apply only if the network has no other route. Higher than the
+/// kernel's IPv6 default of 1024.
 const LAST_RESORT: u32 = 9000;
 
 impl Kernel {
@@ -69,7 +70,8 @@ impl Kernel {
         settle(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
-    /// Removes every rule and route that carries our protocol number, and whatever is in `table` and the next one.
+    /// Removes all rules and routes with our protocol number, and all routes in `table` and
+    /// `table + 1`.
     pub(in crate::network) async fn remove_ours(&self, table: u32) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
@@ -79,8 +81,8 @@ impl Kernel {
         .await
     }
 
-    /// Removes what a change that failed has left behind: our rules without a preference among `preferences`, and our routes
-    /// that are none of `routes`.
+    /// Removes the leftovers of a failed update: our rules outside `preferences`, and our routes
+    /// that are not in `routes`.
     pub(in crate::network) async fn remove_others(
         &self,
         preferences: &Range<u32>,
@@ -99,7 +101,8 @@ impl Kernel {
     }
 
     async fn remove_rules(&self, goes: impl Fn(&RuleMessage) -> bool) -> Result<(), NetworkError> {
-        // From the end: the first ones let our own packets through.
+        // Delete in reverse order, because the first rules keep our own packets out of the TUN
+        // device.
         let rules = self.rules().await?.into_iter().rev().filter(is_ours);
         for rule in rules.filter(goes) {
             let deleted = self.handle.rule().del(rule).execute().await;
@@ -121,7 +124,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// How many rules of ours there are, and whether others have some after `preference` and before the main table's.
+    /// Returns the number of our rules, and whether third-party rules exist between `preference`
+    /// and the main table's rule.
     pub(in crate::network) async fn count_rules(
         &self,
         preference: u32,
@@ -148,13 +152,13 @@ impl Kernel {
         question.header.address_family = family;
         let found = collect(self.handle.route().get(question).execute(), "show routes").await;
         let mut routes = found?;
-        // What the kernel learned about single destinations comes and goes.
+        // Ignore cloned routes, which are transient per-destination cache entries.
         routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
         Ok(routes)
     }
 }
 
-/// Whether it carries our protocol number.
+/// Returns whether `rule` has our routing protocol number.
 fn is_ours(rule: &RuleMessage) -> bool {
     rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
 }
@@ -216,8 +220,8 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
     message.header.protocol = PROTOCOL;
     message.header.destination_prefix_length = route.destination.prefix_len();
     let (kind, scope, device) = match route.kind {
-        // With the scope of a link the kernel would look here for next hops of other routes, too, and lead those into the
-        // device.
+        // Use universe scope. With link scope, the kernel would resolve other routes' next hops
+        // through this route and send their traffic into the TUN device.
         RouteKind::Tunnel => (RouteType::Unicast, RouteScope::Universe, Some(tun)),
         RouteKind::TunnelMulticast => (RouteType::Multicast, RouteScope::Universe, Some(tun)),
         RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK)),
@@ -225,7 +229,7 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
         RouteKind::Refused => (RouteType::Prohibit, RouteScope::Universe, None),
         RouteKind::Via(hop) => {
             if let Some(gateway) = hop.gateway {
-                // The route to the gateway may be added later.
+                // Set `onlink`, because the route to the gateway may be added later.
                 message.header.flags = RouteFlags::Onlink;
                 message
                     .attributes
@@ -255,7 +259,7 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
     message
 }
 
-/// The network that a route leads to.
+/// Returns the destination prefix of `route`.
 pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
     let named = route
         .attributes
@@ -264,7 +268,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
             RouteAttribute::Destination(address) => ip_address(address),
             _ => None,
         });
-    // A default route names no address.
+    // A default route has no destination attribute.
     let address = named.or(match route.header.address_family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),
         AddressFamily::Inet6 => Some(Ipv6Addr::UNSPECIFIED.into()),

@@ -1,8 +1,9 @@
-//! What keeps protected traffic off the wire while the firewall rules are away: some programs flush all rules of the host
-//! before they load their own.
+//! Fail-close routing, which blocks protected traffic while the firewall rules are missing. Some
+//! tools flush the host's entire ruleset before loading their own.
 //!
-//! Before the first registration everything that protected interfaces would carry is led into the TUN device, which has no
-//! key and drops it. When the device goes with its process, other routes refuse what was led there.
+//! Before the first registration, all traffic for the protected interfaces is routed into the TUN
+//! device, where it is dropped for lack of a key. If the process exits and the device disappears,
+//! `prohibit` routes reject that traffic.
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
@@ -13,12 +14,13 @@ use super::{
     Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule, entry_rules, everything, sources,
 };
 
-/// Multicast (RFC 5771 §3). An application that joins a group now does so where the route leads, and must be there still when
-/// the group's policy is known. IPv6 has its routes for multicast before all rules.
+/// IPv4 multicast range (RFC 5771 §3), exempt from fail-close routing. Applications join groups on
+/// the interface that the route selects, and the join must still be valid once the policy arrives.
+/// IPv6 needs no exemption, because its multicast routes precede all rules.
 const MULTICAST: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
-    /// The same plan, with a last resort for each route that leads into the device.
+    /// Adds a fallback `prohibit` route for each route into the TUN device.
     pub(in crate::network) fn refusing_without_device(mut self) -> Self {
         let refused = |route: &Route| {
             (route.kind == RouteKind::Tunnel).then(|| Route {
@@ -33,7 +35,8 @@ impl RoutingPlan {
     }
 }
 
-/// The end of the list while everything but `allow_clear` is closed.
+/// Returns the final rules of the fail-close state, which route everything except `allow_clear`
+/// into the TUN device.
 pub(super) fn rules(
     plan: &TrafficPlan,
     names: &Names,
@@ -61,7 +64,7 @@ pub(super) fn rules(
     rules
 }
 
-/// The routes that these rules need.
+/// Adds the routes that the fail-close rules need.
 pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &Names, host: &Host) {
     if !plan.closed {
         return;
@@ -75,8 +78,8 @@ pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &N
     }
 }
 
-/// What protected interfaces carry. Where rules of others come later, they may send packets elsewhere still, and nothing is
-/// known.
+/// Returns the networks routed through protected interfaces. Returns none if third-party rules
+/// follow ours, because those rules could route packets differently.
 fn destinations(host: &Host, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();

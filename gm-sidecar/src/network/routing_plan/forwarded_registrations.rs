@@ -1,8 +1,8 @@
-//! Registrations at a key server behind this gateway.
+//! Forwards registrations to a key server behind this gateway.
 //!
-//! A gateway takes in what comes to UDP port 4500 of a protected address, as it holds encrypted packets for the hosts behind
-//! it. Registrations come to that port as well. The member's own list names the key servers for which it leaves them
-//! unencrypted, and these packets go on to where they are addressed.
+//! A gateway intercepts UDP port 4500 for protected addresses, to decrypt ESP for the hosts behind
+//! it. Registrations use the same port. If the local bypass list has an entry for a key server,
+//! packets to that server are forwarded instead.
 
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
@@ -11,7 +11,8 @@ use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 use super::transit::ESP_IN_UDP_PORT;
 use super::{Host, MAIN_TABLE, Names, Rule};
 
-/// Rules that come before those by which packets in transit are taken in.
+/// Returns the rules that forward registrations. They must precede the rules that intercept transit
+/// ESP.
 pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host) -> Vec<Rule> {
     let mut rules = Vec::new();
     for entry in &plan.entries {

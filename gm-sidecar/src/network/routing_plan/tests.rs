@@ -48,7 +48,8 @@ fn host(address: &str) -> Host {
     }
 }
 
-/// The rules besides those that let our own packets and the device's through.
+/// Formats the access list's rules, omitting the rules for our own packets and for packets from the
+/// TUN device.
 fn entry_rules(wanted: &RoutingPlan) -> Vec<String> {
     wanted
         .rules

@@ -1,4 +1,5 @@
-//! Encrypted packets that are addressed to hosts behind a gateway: it must open them, and pass on those for others.
+//! Routing for ESP that passes through a gateway. The gateway decrypts packets for the hosts behind
+//! it and forwards all other ESP unchanged.
 
 use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
@@ -7,17 +8,18 @@ use ipnet::IpNet;
 
 use super::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};
 
-/// UDP port of ESP in UDP (RFC 3948 §2.1).
+/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
 
-/// The rules for encrypted packets that come in by protected interfaces.
+/// Returns the routing rules for ESP that arrives on protected interfaces.
 pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host, family: Family) -> Vec<Rule> {
     let any = plan.closed || !destinations(plan, family).is_empty();
     if !any || !host.forwards.contains(&family) {
         return Vec::new();
     }
     let forms = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
-    // What is not for hosts behind us goes its way as it came: we must not encrypt it again.
+    // ESP that is not for hosts behind this gateway uses the main table, so that it is not
+    // encrypted twice.
     let tables = [names.transit_table(), MAIN_TABLE];
     let mut rules = Vec::new();
     for interface in &names.interfaces {
@@ -33,7 +35,7 @@ pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host, family: Fami
     rules
 }
 
-/// Takes in what is for protected networks that lie behind us.
+/// Adds local routes that intercept ESP for the protected networks behind this gateway.
 pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &Names, host: &Host) {
     for &family in &host.forwards {
         for network in destinations(plan, family) {

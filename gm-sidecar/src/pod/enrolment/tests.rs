@@ -1,4 +1,4 @@
-//! Configurations as they come, and what becomes of them.
+//! Tests how the member handles configurations from the operator.
 
 use std::path::Path;
 
@@ -39,7 +39,7 @@ fn a_refused_certificate_is_renewed_but_not_again_and_again() {
     assert!(!renewal_helps(&report(None), REFUSED_AGE));
 }
 
-/// A member whose files are all in `home`.
+/// Creates an `Enrolment` that keeps all its files in `home`.
 fn enrolment(home: &Path) -> Enrolment {
     let surroundings = Surroundings {
         was_running: false,
@@ -62,7 +62,7 @@ fn enrolment(home: &Path) -> Enrolment {
     .expect("a key")
 }
 
-/// A configuration with a pre-shared key that is in `home`.
+/// Returns a watch response whose configuration uses a pre-shared key in `home`.
 fn answer(home: &Path) -> WatchAnswer {
     WatchAnswer {
         feed: None,
@@ -82,7 +82,7 @@ fn answer(home: &Path) -> WatchAnswer {
     }
 }
 
-/// As the kubelet does: another file takes the place of the old one.
+/// Replaces the pre-shared key file by renaming, as the kubelet does.
 fn mount(home: &Path, octet: &str) {
     std::fs::write(home.join("new"), octet.repeat(32)).expect("written");
     std::fs::rename(home.join("new"), home.join("key")).expect("replaced");
@@ -132,7 +132,7 @@ fn no_configuration_opens_what_the_pod_was_made_to_keep_closed() {
     let config = enrolment.understand(&answer).expect("valid").config;
     assert_eq!(config.failure_mode, FailureMode::FailClosed);
     assert_eq!(config.interfaces, ["net1", "eth0"]);
-    // Who was made open may be closed, and opened again.
+    // A pod created with `FailOpen` may switch between both failure modes.
     enrolment.surroundings.failure_mode = FailureMode::FailOpen;
     let config = enrolment.understand(&answer).expect("valid").config;
     assert_eq!(config.failure_mode, FailureMode::FailOpen);
@@ -154,6 +154,6 @@ async fn whoever_answers_at_once_that_nothing_is_new_is_not_asked_again_at_once(
     let first = questions.recv().await.expect("a question");
     let second = questions.recv().await.expect("another one");
     follower.abort();
-    // The first question arrived after its period had begun.
+    // Allow some slack, because the interval starts before the first request reaches the server.
     assert!(second.duration_since(first) >= LEAST_PERIOD / 2);
 }

@@ -1,11 +1,14 @@
-//! Delivery of committed rekeys by the primary: batches, acknowledgements, repetition.
+//! Delivery of committed rekeys by the primary: batching, acknowledgements and retransmission.
 //!
-//! Nothing here is replicated. A new primary starts over with every rekey whose delivery is not known to be over, and
-//! sends the same octets again; members that have them acknowledge once more. A member gets rekeys in their order:
-//! Message IDs must rise, so one that overtook another would make the other unusable.
+//! Delivery state is not replicated. A new primary restarts every delivery that is not recorded as
+//! finished and resends the same bytes. Members that already have the rekey acknowledge it again.
 //!
-//! An attempt is the datagrams, and once more the same soon after when no acknowledgement came: a single lost
-//! datagram must not cost a whole acknowledgement timeout, because senders switch keys meanwhile.
+//! Each member receives rekeys in order. Message IDs must increase, so a member would reject an
+//! older rekey that arrived after a newer rekey.
+//!
+//! Each attempt consists of a transmission and, if no acknowledgement arrives, a fast
+//! retransmission shortly afterwards. A single lost datagram must not cost a full acknowledgement
+//! timeout, because senders switch keys in the meantime.
 
 mod waiting;
 
@@ -18,16 +21,16 @@ use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
 use waiting::{Step, Waiting};
 
-/// Pause between two batches while the first is not acknowledged.
+/// Delay before the next batch is sent while the previous batch is unacknowledged.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
-/// To whom a rekey goes now.
+/// The destination of a rekey transmission: one member or the multicast group.
 pub enum Recipient<'a> {
     Member(&'a Member),
     Group,
 }
 
-/// Delivery of one group's rekeys.
+/// Delivery state of one group's outstanding rekeys.
 #[derive(Debug, Default)]
 pub struct Delivery {
     rekeys: Vec<OneRekey>,
@@ -36,11 +39,12 @@ pub struct Delivery {
     due: Option<Instant>,
 }
 
-/// A rekey whose delivery is over.
+/// The result of a finished rekey delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finished {
     pub number: u64,
-    /// Members that can acknowledge and did not; some of them may have registered again since.
+    /// Registration IDs of members that support acknowledgements but sent none. Some of these
+    /// members may have re-registered since.
     pub silent: Vec<u64>,
 }
 
@@ -88,17 +92,18 @@ impl Delivery {
         self.due = Some(now);
     }
 
-    /// Forgets everything: this key server is not primary any more.
+    /// Drops all pending deliveries, for use when this key server stops being the primary.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Whether nothing is being delivered.
+    /// Returns whether no rekey is being delivered.
     pub fn is_idle(&self) -> bool {
         self.rekeys.is_empty()
     }
 
-    /// Members that acknowledged a rekey that is being delivered.
+    /// Returns how many members have acknowledged rekey `number`, or `None` if that rekey is not
+    /// being delivered.
     pub fn acknowledged(&self, number: u64) -> Option<u32> {
         self.rekeys
             .iter()
@@ -106,7 +111,8 @@ impl Delivery {
             .map(|rekey| rekey.acknowledged)
     }
 
-    /// A member acknowledged. Answers whether that is news.
+    /// Records a member's acknowledgement of rekey `number`. Returns `false` if the acknowledgement
+    /// is a duplicate or unexpected.
     pub fn handle_acknowledgement(
         &mut self,
         now: Instant,
@@ -130,15 +136,15 @@ impl Delivery {
         news
     }
 
-    /// A member registered again: it is waited for no longer under its old registration. What it had time to acknowledge under
-    /// that one, it missed.
+    /// Stops waiting for the old registration of a member that re-registered. Rekeys whose
+    /// acknowledgement was already overdue count as missed.
     pub fn handle_replaced(&mut self, now: Instant, registration_id: u64) {
         let mut missed = false;
         for rekey in &mut self.rekeys {
             let Mode::Unicast(waiting) = &mut rekey.mode else {
                 continue;
             };
-            // Later ones wait for the first.
+            // Later rekeys are queued behind the first overdue rekey, so they count as missed too.
             missed |= waiting.is_late(registration_id);
             if waiting.remove(registration_id) {
                 if missed {
@@ -149,7 +155,7 @@ impl Delivery {
         }
     }
 
-    /// Sends what is due through `send` and answers what is over.
+    /// Passes all due transmissions to `send` and returns the deliveries that have finished.
     pub fn handle_timeout(
         &mut self,
         now: Instant,
@@ -170,7 +176,8 @@ impl Delivery {
             let number = self.rekeys[index].number;
             let gone = match group.sent.get(number).filter(|sent| !sent.delivered) {
                 Some(sent) => self.send_one(now, index, sent, group, send),
-                // Given up for newer ones, or another primary saw it through.
+                // The rekey was dropped in favour of newer rekeys, or another primary finished
+                // delivering it.
                 None => self.rekeys[index].abandon(),
             };
             gone.into_iter().for_each(|id| self.release(index, id));
@@ -193,12 +200,13 @@ impl Delivery {
         finished
     }
 
-    /// When [`Self::handle_timeout`] is due.
+    /// Returns when [`Self::handle_timeout`] must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
 
-    /// Sends what is due of one rekey; members it waits for no longer.
+    /// Sends the due transmissions of one rekey. Returns the registration IDs of the members that
+    /// were removed from its queue.
     fn send_one(
         &mut self,
         now: Instant,
@@ -250,8 +258,8 @@ impl Delivery {
         gone
     }
 
-    /// The rekey at `index` waits for a member no longer: the next one that does may be sent to it, if no other
-    /// earlier one waits.
+    /// Unblocks a member's next rekey after the member was removed from the queue of the rekey at
+    /// `index`. Does nothing if an earlier rekey is still pending for that member.
     fn release(&mut self, index: usize, registration_id: u64) {
         let mut waits = self
             .rekeys
@@ -267,7 +275,7 @@ impl Delivery {
     }
 
     fn next_due(&self, now: Instant) -> Option<Instant> {
-        // What is overdue waits for the next batch.
+        // Overdue transmissions wait for the next batch.
         let next_batch = self
             .batch_began
             .map_or(now, |began| began + BATCH_PAUSE)
@@ -285,7 +293,7 @@ impl OneRekey {
         matches!(&self.mode, Mode::Unicast(waiting) if waiting.contains(registration_id))
     }
 
-    /// Waits for nobody any more; those it waited for.
+    /// Cancels the delivery and returns the registration IDs that were still pending.
     fn abandon(&mut self) -> Vec<u64> {
         match std::mem::replace(&mut self.mode, Mode::Unicast(Waiting::default())) {
             Mode::Unicast(mut waiting) => waiting.drain().collect(),

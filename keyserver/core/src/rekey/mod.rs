@@ -1,4 +1,4 @@
-//! Rekeys: when they are due, what they contain, how they reach the members.
+//! Scheduling, planning, signing and delivery of rekeys.
 
 pub mod delivery;
 pub mod plan;

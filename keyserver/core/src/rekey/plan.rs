@@ -1,6 +1,8 @@
-//! Plans a change of keys: the [`Rekey`] command with its final datagrams, for the state it is planned against.
+//! Plans a key change: builds the [`Rekey`] command, including its final datagrams, against the
+//! current state.
 //!
-//! Planning spends all randomness and time; nothing of a plan is used before it is committed.
+//! All random values and timestamps are chosen during planning. No part of a plan is used before
+//! the command is committed.
 
 mod gdoi;
 mod message;
@@ -29,43 +31,50 @@ use crate::state::membership::Member;
 use crate::state::spi::{DataSpi, RekeySaSpi};
 use crate::state::traffic_key::TrafficKey;
 
-/// Shortest activation delay, used for the traffic keys after an eviction: the evicted member reads until then.
+/// Upper bound on the activation delay of the traffic keys that follow an eviction. The evicted
+/// member can decrypt traffic until those keys activate.
 const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
 
-/// How long everybody has to register again before the keys of a new epoch come into use. Until then members talk with those
-/// of the epoch before. It is longer than they spread their registrations, with time for a second attempt.
+/// Time for all members to re-register before the keys of a new epoch activate. Members use the
+/// previous epoch's keys until then. The delay covers the members' registration jitter and a second
+/// attempt.
 const EPOCH_ACTIVATION_DELAY_MS: u64 = 10_000;
 
-/// Most keys of the tree that one message replaces. Each goes out under the keys of up to four others, in 52 octets, and a
-/// payload has 65,535.
+/// Maximum number of key tree keys that one message replaces. Each key is wrapped under up to four
+/// other keys at 52 bytes each, and a payload holds at most 65,535 bytes.
 const MOST_REPLACED_KEYS: usize = 300;
 
-/// A change somebody wants.
+/// A requested change to a group's keys or policy.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// What the schedule says.
+    /// A change that is due according to the rekey schedule.
     Due(Need),
-    /// Members hear what the group's time is.
+    /// Resynchronises the members' pseudotime with the key server's.
     Time {
-        /// How far ahead of it they may have been. What they went over to in this time becomes current.
+        /// How far the members' pseudotime may be ahead. Staged keys that members may have
+        /// activated early as a result become current.
         ahead: Duration,
     },
     Policy(Box<GroupPolicy>),
-    /// The staged keys become current now; with `replace` all old ones are deleted.
+    /// Makes the staged traffic keys current now. With `replace`, deletes all old keys and
+    /// generates new keys.
     Trigger {
         /// Whether old keys are deleted.
         replace: bool,
     },
-    /// A new key encryption key.
+    /// Replaces the key encryption key.
     KeyEncryptionKey,
-    /// The same, and GDOI's is deleted instead of replaced: a member that is gone may know it.
+    /// Replaces the G-IKEv2 KEK and deletes the GDOI KEK, because a removed member may know the
+    /// GDOI KEK.
     KeyEncryptionKeyWithoutGdoi,
-    /// A new epoch that relies on no stored counter, because the state may come from an old snapshot.
+    /// A new epoch that relies on no stored counter, because the state may come from an old
+    /// snapshot.
     Reset {
-        /// Whether the SPI counter moves past the SPIs that were allocated after that snapshot.
+        /// Whether to advance the SPI counter past the SPIs that may have been allocated after the
+        /// snapshot.
         skip_spis: bool,
     },
-    /// The exclusion of a member, whatever its registration is by then.
+    /// Evicts the member with this identity, even if it has re-registered in the meantime.
     Evict {
         identity: MemberIdentity,
         /// Members that the same rekey excludes. They are not added to the list of evicted members.
@@ -73,22 +82,24 @@ pub enum Change {
     },
 }
 
-/// What a plan needs besides the change.
+/// The inputs for planning a rekey of one group.
 pub struct Planner<'a> {
     /// The state to plan against.
     pub state: &'a State,
     pub group_id: u32,
     pub time: LogTime,
-    /// Most octets of a datagram.
+    /// Maximum datagram size in bytes.
     pub fragment_size: usize,
-    /// Whether every member is known to have the keys of earlier rekeys, so that this one may leave them out.
+    /// Whether all members are known to have the keys from earlier rekeys, so that this rekey can
+    /// omit them.
     pub all_acknowledged: bool,
-    /// Whether every member is known to have the access list in force, so that it need not be repeated.
+    /// Whether all members are known to have the active access list, so that this rekey can omit
+    /// it.
     pub all_have_list: bool,
 }
 
 impl Planner<'_> {
-    /// Plans `change`. `None` when there is nothing to do any more.
+    /// Plans the rekey for `change`. Returns `None` if no rekey is needed any more.
     pub fn plan(
         &self,
         change: &Change,
@@ -164,10 +175,10 @@ impl Planner<'_> {
     }
 }
 
-/// A rekey that is being put together, before its message.
+/// A rekey command under construction, before its message is built.
 struct Draft<'a> {
     group: &'a Group,
-    /// The policy that is in force with the rekey.
+    /// The policy that is active once the rekey is applied.
     policy: &'a GroupPolicy,
     time: LogTime,
     spis: Box<dyn Iterator<Item = DataSpi> + 'a>,
@@ -176,7 +187,7 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Puts `change` into the rekey. Answers `false` when there is nothing to do.
+    /// Adds `change` to the rekey. Returns `false` if there is nothing to do.
     fn make(&mut self, change: &Change) -> Result<bool, PlanError> {
         let (group, time) = (self.group, self.time);
         let delay_ms = u64::from(self.policy.activation_delay_ms);
@@ -201,7 +212,7 @@ impl Draft<'_> {
             Change::Due(Need::KeyEncryptionKey)
             | Change::KeyEncryptionKey
             | Change::KeyEncryptionKeyWithoutGdoi => self.replace_rekey_sa(&[])?,
-            // Every message tells of it.
+            // No change is needed, because every rekey message announces the next signing key.
             Change::Due(Need::AnnounceSigningKey) => {}
             Change::Time { ahead } => {
                 let theirs = time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
@@ -212,7 +223,8 @@ impl Draft<'_> {
             }
             Change::Due(Need::AdoptSigningKey) => {
                 self.rekey.adopts_signing_key = true;
-                // GDOI names the key that signs together with the KEK.
+                // GDOI distributes the signing key together with the KEK, so a new signing key
+                // needs a new KEK.
                 let names_it = self.policy.registration.gdoi.is_some();
                 self.rekey.rekey_sa = names_it.then(|| self.new_rekey_sa());
             }
@@ -221,7 +233,8 @@ impl Draft<'_> {
                 if *skip_spis {
                     self.skip_spis();
                 }
-                // The state may lack members that are running, so the delay also applies to a group that looks empty.
+                // The state may lack members that are running, so the delay also applies to a group
+                // that looks empty.
                 let reset_ms = u64::try_from(RESET_ACTIVATION_DELAY.as_millis());
                 self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
             }
@@ -264,8 +277,8 @@ impl Draft<'_> {
         }
     }
 
-    /// A new Rekey SA that the `excluded` members cannot follow, nor those that left before: as many as one message has room
-    /// for.
+    /// Replaces the Rekey SA so that the `excluded` members cannot obtain the new keys. Also
+    /// excludes as many previously departed members as fit in one message.
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
         let (group, tree) = (self.group, self.group.tree.tree());
@@ -275,14 +288,15 @@ impl Draft<'_> {
         let change = exclusion(tree, &own, group.members.departed(), self.entropy)?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
         if !excluded.is_empty() || change.is_some() {
-            // Registering again changes the tree: then the new registration is excluded instead.
+            // A re-registration changes the key tree and invalidates this plan. The next plan then
+            // excludes the new registration.
             self.rekey.expected.next_key_id = Some(tree.next_key_id());
         }
         self.rekey.rekey_sa = Some(sa);
         Ok(())
     }
 
-    /// New current and staged keys everywhere; all others are deleted.
+    /// Retires all traffic keys and generates new current and staged keys for every SA.
     fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
         self.retire(self.group.associations.keys());
         self.begin_chains(activation_delay_ms, |_| true)
@@ -297,7 +311,7 @@ impl Draft<'_> {
     }
 
     fn epoch_delay_ms(&self) -> u64 {
-        // Without members there is nobody who could go on with old keys.
+        // An empty group needs no delay, because no member uses the old keys.
         match self.group.members.of_epoch(self.group.epoch) {
             0 => 0,
             _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
@@ -307,8 +321,9 @@ impl Draft<'_> {
     fn change_policy(&mut self) -> Result<(), PlanError> {
         let (old, new) = (&self.group.policy, self.policy);
         self.rekey.policy = Some(Box::new(new.clone()));
-        // The IVs of old and new members would overlap under one key; only a registration gives Sender-IDs; and members that
-        // speak G-IKEv2 have to leave a group that is for routers from now on.
+        // Three changes require a new epoch. With a different Sender-ID length, the IVs of old and
+        // new members would overlap under one key. Sender-IDs are only assigned at registration.
+        // G-IKEv2 members must leave a group that becomes GDOI-only.
         if new.sender_id_bits != old.sender_id_bits
             || new.needs_sender_ids() != old.needs_sender_ids()
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
@@ -326,14 +341,15 @@ impl Draft<'_> {
         if new.rekey.transport != old.rekey.transport
             || new.registration.gdoi != old.registration.gdoi
         {
-            // Where rekeys come from is part of the Rekey SA's policy, and so is all about the KEK of GDOI. Nobody is excluded here: the message carries
-            // traffic keys too (RFC 9838 §3.2.1).
+            // The rekey transport and the GDOI KEK settings are part of the Rekey SA's policy, so
+            // replace the Rekey SA. No member is excluded, because this message also carries
+            // traffic keys (RFC 9838 §3.2.1).
             self.rekey.rekey_sa = Some(self.new_rekey_sa());
         }
         Ok(())
     }
 
-    /// Numbers the associations that the policy begins.
+    /// Assigns numbers to the security associations that are new in the policy.
     fn begin_associations(&mut self) -> Result<(), PlanError> {
         let mut highest = self.group.associations.highest();
         for association in &self.policy.security_associations {
@@ -348,7 +364,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Deletes keys that no sender uses any more: their successor is active for longer than the deactivation delay.
+    /// Retires keys that no sender uses any more, because their successor has been active for
+    /// longer than the deactivation delay.
     fn retire_superseded(&mut self) {
         let delay_ms = u64::from(self.policy.deactivation_delay_ms);
         let settled = self.time.minus_millis(delay_ms);
@@ -359,7 +376,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes those of `keys` that are not deleted yet, after the deactivation delay.
+    /// Schedules `keys` for deletion after the deactivation delay. Skips keys that are already
+    /// retired.
     fn retire<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
         let deletion = self.after(self.policy.deactivation_delay_ms);
         for key in keys.filter(|key| key.retired.is_none()) {
@@ -372,10 +390,12 @@ impl Draft<'_> {
     }
 }
 
-/// The change of the tree that excludes the leaves `own` and the `departed` ones; `None` when there is none to exclude.
+/// Plans the key tree change that excludes the `required` and `departed` leaves. Returns `None` if
+/// there is no leaf to exclude.
 ///
-/// When too many keys would have to be replaced for one message, only the lowest of the departed go. The others stay marked
-/// for the next time: whoever is to be evicted must not stay because many left before.
+/// If the replaced keys would not fit in one message, only the lowest departed leaves are excluded.
+/// The remaining leaves stay marked for the next rekey, so that a backlog of departures cannot
+/// block an eviction.
 fn exclusion(
     tree: &KeyTree,
     own: &[u32],

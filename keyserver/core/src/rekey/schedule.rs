@@ -1,5 +1,5 @@
-//! When a group's keys are due for a change. Everything here is a function of replicated state and time, so every
-//! new primary goes on where the last one stopped.
+//! The rekey schedule. It depends only on the replicated state and the time, so a new primary
+//! continues where the previous primary stopped.
 
 use crds::policy::GroupPolicy;
 
@@ -8,29 +8,29 @@ use crate::state::group::Group;
 use crate::state::rekey_sa::{LAST_MESSAGE_ID, RekeySa};
 use crate::state::traffic_key::Chain;
 
-/// What is due for a group.
+/// A key management task that the rekey schedule requires for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// A signing key must be made.
+    /// Generate a signing key.
     SigningKey,
     Establish,
-    /// New traffic keys after an eviction.
+    /// Replace the traffic keys after an eviction.
     EvictionTrafficKeys,
     Epoch,
-    /// Members are to be told of the next signing key.
+    /// Announce the next signing key to the members.
     AnnounceSigningKey,
-    /// Members know the next signing key: it signs from now on.
+    /// Start signing with the next signing key, which has been announced to the members.
     AdoptSigningKey,
-    /// Traffic keys for chains that have too few staged ones.
+    /// Add traffic keys to the key chains that have too few staged keys.
     TrafficKeys,
-    /// Other traffic keys for chains whose current one has sealed enough.
+    /// Rotate traffic keys that are close to their volume limit.
     TrafficKeyVolume,
-    /// A new key encryption key.
+    /// Replace the key encryption key.
     KeyEncryptionKey,
 }
 
 impl Need {
-    /// A fixed word for status.
+    /// Returns the stable name of the task, as shown in the group status.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::SigningKey => "SigningKey",
@@ -46,7 +46,8 @@ impl Need {
     }
 }
 
-/// What a group needs next at `time` and when; something overdue has a time in the past.
+/// Returns the group's next task as of `time`, with its due time. An overdue task has a due time in
+/// the past.
 pub fn next(group: &Group, time: LogTime) -> Option<(LogTime, Need)> {
     let now = LogTime::ZERO;
     let next_key = group.next_signing_key.as_ref();
@@ -77,11 +78,12 @@ pub fn next(group: &Group, time: LogTime) -> Option<(LogTime, Need)> {
     all.chain(signing_key).min_by_key(|(due, _)| *due)
 }
 
-/// What brings the next signing key a step further, and when.
+/// Returns the next step of a signing key rotation, with its due time.
 fn signing_key_change(group: &Group) -> Option<(LogTime, Need)> {
     let own = group.signing_key.as_ref()?;
     let next = group.next_signing_key.as_ref()?;
-    // A member checks one algorithm from its registration on (RFC 9838 §4.4.2.1.1).
+    // Changing the algorithm needs a new epoch, because a member only accepts the signature
+    // algorithm that it received at registration (RFC 9838 §4.4.2.1.1).
     if own.algorithm != next.algorithm {
         return Some((LogTime::ZERO, Need::Epoch));
     }
@@ -94,26 +96,28 @@ fn signing_key_change(group: &Group) -> Option<(LogTime, Need)> {
     })
 }
 
-/// Whether senders are to change to the chain's next key before its time.
+/// Returns whether senders must switch to the chain's next key early because of the volume limit.
 pub(super) fn is_used_up(group: &Group, chain: Option<&Chain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
     chain.is_some_and(|chain| chain.is_used_up(time, delay_ms))
 }
 
-/// When the successor of a key that ends at `ends` becomes current: the key still opens packets for the deactivation
-/// delay after that.
+/// Returns the activation time for the successor of a key that expires at `expires_at`. The old key
+/// still decrypts packets for the deactivation delay after the switch.
 pub(super) fn succession(group: &GroupPolicy, ends: LogTime) -> LogTime {
     ends.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
-/// How long before its use a key is sent when none is staged.
+/// Returns how many milliseconds before its activation a key is sent, if the policy stages no keys
+/// in advance.
 fn lead_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)
         .max(u64::from(group.activation_delay_ms))
 }
 
-/// When a chain needs a further key. With *k* staged keys that is when the first of the last *k* becomes current.
+/// Returns when a key chain needs another key. With *k* pre-staged keys, this is when the *k*-th
+/// key from the end activates.
 pub(super) fn chain_due(group: &GroupPolicy, chain: Option<&Chain>) -> LogTime {
     let live: Vec<_> = chain
         .into_iter()

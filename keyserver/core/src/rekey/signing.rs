@@ -1,4 +1,4 @@
-//! From replicated octets to keys that sign rekeys.
+//! Loads rekey signing keys from the bytes stored in the replicated state.
 
 use crds::policy::SignatureAlgorithm;
 use gikev2::crypto::signature::{PrivateKey, SignatureAlgorithm as WireAlgorithm, Signer as _};
@@ -7,7 +7,7 @@ use crate::error::PlanError;
 use crate::secret::SecretBytes;
 use crate::state::signing_key::SigningKey;
 
-/// The protocol's name of a policy's algorithm.
+/// Converts a policy's signature algorithm to the `gikev2` type.
 const fn wire_algorithm(algorithm: SignatureAlgorithm) -> WireAlgorithm {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => WireAlgorithm::RsaPssSha256,
@@ -15,19 +15,19 @@ const fn wire_algorithm(algorithm: SignatureAlgorithm) -> WireAlgorithm {
     }
 }
 
-/// The DER AlgorithmIdentifier of an algorithm's signatures.
+/// Returns the DER AlgorithmIdentifier for signatures with `algorithm`.
 pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
     wire_algorithm(algorithm).algorithm_identifier().to_vec()
 }
 
-/// Signs with a group's signing key.
-/// Errors: [`PlanError::SigningKey`] when the key is not of its algorithm.
+/// Loads a group's signing key. Fails with [`PlanError::SigningKey`] if the key does not match its
+/// declared algorithm.
 pub fn signer(key: &SigningKey) -> Result<PrivateKey, PlanError> {
     open(&key.private_key, key.algorithm)
 }
 
-/// The public half of a PKCS#8 private key as DER SubjectPublicKeyInfo.
-/// Errors: [`PlanError::SigningKey`] when the key cannot sign with `algorithm`.
+/// Returns the public key of a PKCS#8 private key as a DER SubjectPublicKeyInfo. Fails with
+/// [`PlanError::SigningKey`] if the key cannot sign with `algorithm`.
 pub fn public_key(
     private_key: &SecretBytes,
     algorithm: SignatureAlgorithm,

@@ -1,4 +1,4 @@
-//! Acknowledgements of rekeys, by G-IKEv2 and by GDOI.
+//! Handles G-IKEv2 and GDOI rekey acknowledgements.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -14,7 +14,8 @@ use crate::state::membership::Member;
 use crate::{gdoi_policy, keying_material};
 
 impl KeyServer {
-    /// Takes in a rekey acknowledgement. Answers `false` when the datagram is something else.
+    /// Processes a G-IKEv2 rekey acknowledgement. Returns `false` if the datagram is not an
+    /// acknowledgement.
     pub(super) fn handle_acknowledgement(
         &mut self,
         now: Instant,
@@ -44,7 +45,8 @@ impl KeyServer {
         true
     }
 
-    /// Takes in an acknowledgement (RFC 8263). Whoever has the KEK can make one in the name of any member.
+    /// Processes a GROUPKEY-PUSH acknowledgement (RFC 8263). Any holder of the KEK can forge an
+    /// acknowledgement for any member.
     pub(super) fn handle_push_acknowledgement(
         &mut self,
         now: Instant,
@@ -60,7 +62,8 @@ impl KeyServer {
                 gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
                     && sent.has_gdoi_sequence(acknowledgement.sequence)
             })?;
-            // The rekey may have replaced its own KEK.
+            // Also try the previous KEK, because the rekey may have replaced the KEK that it was
+            // sent under.
             let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);
             let authentic = keks.any(|octets| {
                 let kek = gikev2::Secret::from_slice(octets);
@@ -76,7 +79,7 @@ impl KeyServer {
         }
     }
 
-    /// A member has proven that it got the rekey `number` of its group.
+    /// Records a member's authenticated acknowledgement of rekey `number`.
     fn note_acknowledgement(
         &mut self,
         now: Instant,
@@ -99,8 +102,10 @@ impl KeyServer {
     }
 }
 
-/// The member that an acknowledgement from `remote` is of. It names its own address, which is not its identity when it has a
-/// certificate or is behind a NAT.
+/// Finds the GDOI member that sent an acknowledgement from `remote`.
+///
+/// The acknowledgement identifies the member by its local address. That address differs from the
+/// registered identity if the member uses a certificate or is behind a NAT.
 fn acknowledging<'a>(
     group: &'a Group,
     named: &MemberIdentity,

@@ -1,4 +1,4 @@
-//! What administrators ask for, and the answers when the log has spoken.
+//! Handles admin API requests and responds once their commands are committed.
 
 mod departures;
 
@@ -20,19 +20,19 @@ use crate::state::command::{Action, CommandKey, SetSigningKey};
 use crate::state::group::Group;
 use crate::state::signing_key::algorithm_name;
 
-/// Names a request until its answer.
+/// An ID that matches an admin request with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminTicket(u64);
 
-/// A change an administrator asks for. `group` is the name of a group.
+/// A change requested by an administrator. In all variants, `group` is the group name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdminRequest {
-    /// Sets a group's policy, making the group when it is new.
+    /// Sets a group's policy and creates the group if it does not exist.
     PutGroup(Box<ValidatedPolicy>),
     DeleteGroup {
         group: String,
     },
-    /// Makes the next keys current now.
+    /// Activates the next traffic keys now.
     Rekey {
         group: String,
         /// Whether all old keys are deleted.
@@ -45,7 +45,8 @@ pub enum AdminRequest {
         /// Identity or registration ID.
         member: String,
     },
-    /// Evicts a member, and excludes others with the same rekey. All of them must be registered.
+    /// Evicts `member` and excludes the members in `others` with the same rekey. All these members
+    /// must be registered.
     EvictTogether {
         group: String,
         member: String,
@@ -56,41 +57,43 @@ pub enum AdminRequest {
         group: String,
         member: String,
     },
-    /// Forgets members that ended without a word. No key changes now.
+    /// Removes members that terminated without deregistering. Does not trigger a rekey.
     Departed {
         group: String,
-        /// Their registration IDs. Those that are not in force any more are passed over.
+        /// Registration IDs of the members to remove. IDs that are no longer registered are
+        /// skipped.
         registration_ids: Vec<u64>,
     },
     /// Sets the signing key.
     ImportSigningKey {
         group: String,
         label: String,
-        /// PKCS#8 DER.
+        /// The private key as PKCS#8 DER.
         private_key: SecretBytes,
-        /// Whether a different key of the same label is replaced.
+        /// Whether to replace a different key that has the same label.
         overwrite: bool,
     },
 }
 
-/// A request was carried out.
+/// The response to a successful admin request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminAnswer {
     Done,
-    /// Keys changed; delivery goes on.
+    /// The rekey is committed, and its delivery continues in the background.
     Rekeyed(RekeyAccepted),
 }
 
-/// A request was not carried out.
+/// The reason why an admin request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// Only the primary does this.
+    /// Only the primary accepts admin requests.
     #[error("this key server is not the primary")]
     NotPrimary,
-    /// Nobody can do it now.
+    /// No change can be committed, because there is no Raft quorum.
     #[error("no quorum of key servers can be reached; nothing was changed")]
     NoQuorum,
-    /// The change was on its way when another key server became the primary.
+    /// This key server lost leadership while the change was pending, so the change may or may not
+    /// be committed.
     #[error(
         "this key server ceased to be the primary before the change was confirmed; it may still be made: look at the \
          group's status before you repeat it"
@@ -103,14 +106,14 @@ pub enum AdminError {
          that is not registered is evicted by its identity with its kind, as in FQDN:web-0.shop.member.getvpn"
     )]
     MemberNotFound { group: String, member: String },
-    /// Nobody of this name was evicted.
+    /// No evicted identity matches the given name.
     #[error(
         "{member:?} is not evicted from group {group:?}; the list of evicted members shows who is"
     )]
     NotEvicted { group: String, member: String },
     #[error("group {0:?} has no keys yet; it gets them as soon as its signing key is made")]
     NoKeys(String),
-    /// The key cannot sign for the group.
+    /// The key is not valid for the group's signature algorithm.
     #[error("the signing key is not a PKCS#8 key for {0}")]
     SigningKey(&'static str),
     #[error("{0}")]
@@ -121,7 +124,8 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// The body of the API's answer. `primary` is the admin address of the primary, when it is another one.
+    /// Converts the error to an admin API response body. `primary` is the primary's admin address,
+    /// if another key server is the primary.
     pub fn to_body(&self, primary: Option<String>) -> ErrorBody {
         let code = match self {
             Self::NotPrimary => ErrorCode::NotPrimary,
@@ -147,7 +151,7 @@ impl AdminError {
     }
 }
 
-/// Requests that wait for the log.
+/// Admin requests that are waiting for a Raft commit, and responses that are ready to be polled.
 #[derive(Debug, Default)]
 pub(super) struct AdminDesk {
     issued: u64,
@@ -163,7 +167,7 @@ impl AdminDesk {
         ticket
     }
 
-    /// A ticket that has its answer at once.
+    /// Issues a ticket and immediately queues `response` for it.
     fn answered(&mut self, answer: AdminAnswer) -> AdminTicket {
         let ticket = self.issue(None);
         self.answer(ticket, Ok(answer));
@@ -176,14 +180,16 @@ impl AdminDesk {
         }
     }
 
-    /// A command that is not a rekey was applied.
+    /// Responds to the request that is waiting for the applied command `key`. Not used for rekey
+    /// commands.
     pub(super) fn settle(&mut self, key: &CommandKey, outcome: &Outcome) {
         let Some((&ticket, _)) = self.waiting.iter().find(|(_, of)| **of == Some(*key)) else {
             return;
         };
         let answer = match outcome {
             Outcome::Refused(refused) => Err(AdminError::Refused(*refused)),
-            // A group that got its keys meanwhile: the administrator asks again.
+            // The group got its first keys while the command was pending, so the administrator must
+            // retry.
             Outcome::Superseded => Err(AdminError::Plan("the group changed meanwhile".to_owned())),
             Outcome::Done
             | Outcome::Registered { .. }
@@ -201,8 +207,8 @@ impl AdminDesk {
 }
 
 impl KeyServer {
-    /// Takes in an administrator's request. The answer comes from [`Self::poll_admin`] under the ticket.
-    /// Errors: [`AdminError`] when it is clear at once that nothing will be done.
+    /// Starts an admin request. [`Self::poll_admin`] later returns the response with the same
+    /// ticket. Fails with [`AdminError`] if the request can be rejected immediately.
     pub fn handle_admin(
         &mut self,
         now: Instant,
@@ -295,10 +301,12 @@ impl KeyServer {
         Ok(ticket)
     }
 
-    /// Takes in the signing key that [`AuditEvent::SigningKeyNeeded`](crate::audit::AuditEvent::SigningKeyNeeded)
-    /// asked for: PKCS#8 DER.
-    /// Errors: [`AdminError::SigningKey`] when it cannot sign with the group's algorithm, [`AdminError::NotPrimary`]
-    /// when another key server decides by now: it asks for a key of its own.
+    /// Proposes the PKCS#8 DER signing key that
+    /// [`AuditEvent::SigningKeyNeeded`](crate::audit::AuditEvent::SigningKeyNeeded) requested.
+    ///
+    /// Fails with [`AdminError::SigningKey`] if the key does not match the group's algorithm. Fails
+    /// with [`AdminError::NotPrimary`] if this key server has lost leadership, in which case the
+    /// new primary requests its own key.
     pub fn handle_signing_key(
         &mut self,
         now: Instant,
@@ -319,7 +327,7 @@ impl KeyServer {
         Ok(())
     }
 
-    /// The next answer to a request.
+    /// Returns the next response to an admin request.
     pub fn poll_admin(&mut self) -> Option<(AdminTicket, Result<AdminAnswer, AdminError>)> {
         self.desk.answers.pop_front()
     }

@@ -1,8 +1,9 @@
-//! What the groups together say about registrations, for the door they all share.
+//! Merges the registration policies of all groups into the admission settings of the shared IKE
+//! responder.
 //!
-//! Which group a member asks for is known only when it is authenticated. Until then everything passes that one of the
-//! groups accepts, as long as it keeps to the lowest of their limits; [`crate::registration::authorise`] holds each
-//! registration to its own group.
+//! A member's group is only known after authentication. Until then, the responder accepts the IKE
+//! proposals of all groups and enforces the lowest of their limits.
+//! [`crate::registration::authorise`] then checks each registration against its own group.
 
 use crds::policy::RegistrationPolicy;
 use gikev2::responder::Admission;
@@ -12,7 +13,8 @@ use crate::ike_proposal::ike_proposal;
 use crate::state::State;
 
 impl KeyServer {
-    /// Lets the IKE end follow the policies in force.
+    /// Updates the admission settings of the IKE and GDOI responders from the active group
+    /// policies.
     pub(super) fn follow_policies(&mut self) {
         let admission = admission(&self.state);
         if let Some(gdoi) = &mut self.gdoi {
@@ -22,7 +24,8 @@ impl KeyServer {
     }
 }
 
-/// The same limits for GDOI, whose registrations are counted apart.
+/// Converts the IKE admission settings to limits for the GDOI responder, which counts its
+/// registrations separately.
 fn gdoi_limits(admission: &Admission) -> gdoi::responder::Limits {
     let all = gdoi::responder::Limits::default();
     let share = |places: usize| places * usize::from(admission.threshold_percent) / 100;
@@ -33,7 +36,7 @@ fn gdoi_limits(admission: &Admission) -> gdoi::responder::Limits {
     }
 }
 
-/// What holds for registrations whose group is not known yet.
+/// Returns the admission settings for registrations whose group is not known yet.
 fn admission(state: &State) -> Admission {
     let unsaid = RegistrationPolicy::default();
     let mut policies: Vec<&RegistrationPolicy> = state
@@ -42,7 +45,8 @@ fn admission(state: &State) -> Admission {
         .map(|group| &group.policy.registration)
         .collect();
     if policies.is_empty() {
-        // Whoever comes is told that there is no such group.
+        // Use the default policy, so that a member can authenticate and learn that its group does
+        // not exist.
         policies.push(&unsaid);
     }
     let mut proposals = Vec::new();

@@ -1,4 +1,5 @@
-//! Which groups are to be looked at, and when: a command or a datagram about one says nothing about the others.
+//! Per-group timers, so that a command or datagram for one group does not cause all groups to be
+//! checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -6,22 +7,23 @@ use std::time::Instant;
 use crate::log_time::TICK_INTERVAL;
 use crate::state::State;
 
-/// When something may be to do for each group. Not replicated.
+/// The time at which each group is next checked for pending work. Not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
     due: BTreeMap<u32, Instant>,
     in_order: BTreeSet<(Instant, u32)>,
-    /// When all groups are looked at again; at once when `None`. So nothing waits for long that nobody thought of.
+    /// Time of the next check of all groups, or `None` to check immediately. The periodic check
+    /// picks up work for which no timer was set.
     all: Option<Instant>,
 }
 
 impl Agenda {
-    /// What is known of the groups does not hold any more.
+    /// Schedules an immediate check of all groups, because their timers may be stale.
     pub(super) fn look_at_all(&mut self) {
         self.all = None;
     }
 
-    /// Looks at a group at `due`, and not at another time; `None` for as long as nobody says so.
+    /// Sets a group's timer to `due`, replacing any previous value. `None` cancels the timer.
     pub(super) fn set(&mut self, group_id: u32, due: Option<Instant>) {
         let before = match due {
             Some(due) => self.due.insert(group_id, due),
@@ -33,7 +35,8 @@ impl Agenda {
         self.in_order.extend(due.map(|due| (due, group_id)));
     }
 
-    /// The groups to look at now. Say afterwards when the next time is.
+    /// Returns the groups that are due and clears their timers. The caller must set the timers
+    /// again.
     pub(super) fn take(&mut self, now: Instant, state: &State) -> Vec<u32> {
         if self.all.is_none_or(|all| all <= now) {
             *self = Self {
@@ -52,7 +55,7 @@ impl Agenda {
         groups
     }
 
-    /// When the next group is to be looked at.
+    /// Returns when the next group is due.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
         match self.all {
             Some(_) => self.in_order.first().map(|(due, _)| *due),

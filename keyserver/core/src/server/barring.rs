@@ -1,7 +1,8 @@
-//! Evicting somebody who is not registered: a gateway that was stolen while it was switched off, or whoever was evicted from
-//! a group whose key servers lost their state.
+//! Evicts identities that are not registered. Examples are a gateway that was stolen while switched
+//! off, and an evicted member of a group whose key servers lost their state.
 //!
-//! An eviction is of a registration. So a record is made for who has none, with no key and no address, and evicted.
+//! An eviction applies to a registration. The key server therefore creates a placeholder
+//! registration, without usable keys or an address, and evicts that.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
@@ -16,11 +17,11 @@ use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
 
-/// Where nobody is, and nothing is sent to.
+/// The address of a placeholder registration. Nothing is sent to this address.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 impl KeyServer {
-    /// The answer for one that is evicted already.
+    /// Returns the admin response for a member that is already evicted.
     pub(super) fn evicted_before(&self, group_id: u32) -> AdminAnswer {
         let group = self.state.group(group_id);
         AdminAnswer::Rekeyed(RekeyAccepted {
@@ -29,8 +30,9 @@ impl KeyServer {
         })
     }
 
-    /// Makes a record for `identity`, so that it can be evicted. Should another key server become the primary before that, the
-    /// record goes like that of a member which acknowledges nothing.
+    /// Proposes a placeholder registration so that `identity` can be evicted. If the primary
+    /// changes before the eviction, the placeholder is removed like any member that stops
+    /// acknowledging rekeys.
     pub(super) fn record_absent(
         &mut self,
         now: Instant,

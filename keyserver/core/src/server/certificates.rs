@@ -1,7 +1,8 @@
-//! A membership ends with the certificate that proved it (RFC 4301 §4.4.2.1).
+//! Removes members whose certificate has expired (RFC 4301 §4.4.2.1).
 //!
-//! A member registers again as soon as its certificate was renewed, long before the old one ends. Who did not is taken out of
-//! the group here, and all keys are replaced. It is not evicted: with another certificate it may come back at once.
+//! A member normally re-registers as soon as its certificate is renewed, long before the old
+//! certificate expires. Otherwise the member is removed from the group and all keys are replaced.
+//! The member is not evicted, so it can rejoin immediately with a new certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,17 +15,20 @@ use crate::rekey::plan::Change;
 use crate::state::State;
 use crate::state::command::{Excluded, Register};
 
-/// Time for clocks that differ, and for registrations under way.
+/// Grace period after a certificate expires, to allow for clock skew and registrations in progress.
 const GRACE_MS: u64 = 10_000;
-/// Time between two exclusions: what ends meanwhile goes together, with one change of keys.
+/// Minimum time between two removals of expired members. Certificates that expire in between are
+/// batched into one key change.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// Which certificates end next. Only the primary keeps count.
+/// Upcoming expiry times of member certificates. Only the primary tracks them.
 #[derive(Debug, Default)]
 pub(super) struct CertificateEnds {
-    /// Whether members stay for as long as they acknowledge rekeys.
+    /// Whether certificate expiry is ignored, so that members stay for as long as they acknowledge
+    /// rekeys.
     ignored: bool,
-    /// Ends in milliseconds of UNIX time, with the group and the registration; some of these are gone.
+    /// Entries of `(expiry in UNIX milliseconds, group ID, registration ID)`. Some registrations
+    /// may no longer exist.
     coming: BTreeSet<(u64, u32, u64)>,
     not_before: Option<Instant>,
 }
@@ -37,7 +41,7 @@ impl CertificateEnds {
         }
     }
 
-    /// This key server leads from now on, or not any more.
+    /// Rebuilds the expiry set if this key server became the primary, and clears the set otherwise.
     pub(super) fn take_role(&mut self, role: &Role, state: &State) {
         self.coming.clear();
         if self.ignored || *role != Role::Primary {
@@ -63,7 +67,7 @@ impl CertificateEnds {
 }
 
 impl KeyServer {
-    /// When the next certificate of a member has ended.
+    /// Returns when to check next for members with an expired certificate.
     pub(super) fn certificate_due(&self, now: Instant) -> Option<Instant> {
         let (ends, ..) = self.certificate_ends.coming.first()?;
         let left = ends.saturating_add(GRACE_MS);
@@ -73,7 +77,7 @@ impl KeyServer {
         Some(not_before.map_or(due, |at| at.max(due)))
     }
 
-    /// On the primary: takes members out whose certificates have ended.
+    /// Proposes the removal of members whose certificate has expired. Runs on the primary.
     pub(super) fn exclude_expired(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.certificate_due(now).is_none_or(|due| due > now) {
             return;
@@ -114,7 +118,8 @@ impl KeyServer {
         }
     }
 
-    /// The members are out of the table: now keys are made that they do not get.
+    /// Queues the replacement of the KEK and all traffic keys after members with expired
+    /// certificates were removed.
     pub(super) fn replace_keys_of_expired(&mut self, group_id: u32) {
         let work = self.work.entry(group_id).or_default();
         let first = if std::mem::take(&mut work.expired_knows_gdoi_kek) {

@@ -1,4 +1,5 @@
-//! Changes of keys on the primary: one at a time in each group, from wish or schedule to the log and back.
+//! Runs requested and scheduled key changes on the primary, from planning to Raft commit. Each
+//! group has at most one change in flight.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -18,37 +19,40 @@ use crate::rekey::schedule::{self, Need};
 use crate::state::command::{Action, CommandKey, Excluded};
 use crate::state::group::Group;
 
-/// How long the traffic keys after an eviction wait for the others to have the new key encryption key.
+/// Maximum time to wait for the remaining members to receive the new KEK after an eviction, before
+/// new traffic keys are sent.
 const EVICTION_PATIENCE_MS: u64 = 500;
-/// How long a change that could not be planned is left alone.
+/// Delay before a failed rekey plan is retried.
 pub(super) const PLAN_RETRY: Duration = Duration::from_secs(5);
-/// How long the process may take to make a signing key before it is asked again.
+/// Time that the caller has to generate a signing key before the key is requested again.
 const SIGNING_KEY_PATIENCE: Duration = Duration::from_secs(120);
 
-/// What the primary does for one group. Not replicated: a new primary starts from the state.
+/// The primary's pending key changes and deliveries for one group. Not replicated: a new primary
+/// rebuilds this from the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct GroupWork {
     wanted: VecDeque<Wanted>,
     in_flight: Option<InFlight>,
-    /// Rekeys that are not delivered yet because other key servers do not hold them.
+    /// Rekeys whose delivery waits for replication to the other key servers.
     pub(super) held: HeldBack,
     pub(super) delivery: Delivery,
     retry_at: Option<Instant>,
     pub(super) signing_key_asked: Option<Instant>,
     pub(super) all_acknowledged: bool,
-    /// Registrations that may lack the access list in force; `None` while that is not known.
+    /// Registration IDs of the members that may lack the active access list, or `None` if unknown.
     pub(super) without_list: Option<BTreeSet<u64>>,
-    /// Number of the first rekey since that list is in force.
+    /// Number of the first rekey under the active access list.
     pub(super) list_since: u64,
-    /// Takes members out of the table whose certificates have ended.
+    /// The pending command that removes members with expired certificates.
     pub(super) expiring: Option<CommandKey>,
-    /// Those members, until the key encryption key is replaced: they are told by that rekey.
+    /// Members that were removed because their certificate expired. The next KEK rekey is also sent
+    /// to them, to notify them of their exclusion.
     pub(super) expired: Vec<Excluded>,
-    /// Whether one of them may know the KEK of GDOI.
+    /// Whether any member in `expired` may know the GDOI KEK.
     pub(super) expired_knows_gdoi_kek: bool,
 }
 
-/// A change an administrator asked for.
+/// A queued key change, with the ticket of the admin request that is waiting for it, if any.
 #[derive(Debug, Clone)]
 struct Wanted {
     change: Change,
@@ -62,7 +66,7 @@ struct InFlight {
 }
 
 impl GroupWork {
-    /// Whether every rekey has been delivered or given up.
+    /// Returns whether every rekey has been delivered or abandoned.
     pub(super) fn is_idle(&self) -> bool {
         self.held.is_empty() && self.delivery.is_idle()
     }
@@ -73,13 +77,13 @@ impl GroupWork {
         self.delivery.clear();
     }
 
-    /// Whether a change is on its way through the log.
+    /// Returns whether a change has been proposed but not applied yet.
     fn is_in_flight(&self, proposals: &Proposals) -> bool {
         let in_flight = self.in_flight.as_ref();
         in_flight.is_some_and(|it| proposals.contains(&it.key))
     }
 
-    /// Whether every member of `group` has its access list.
+    /// Returns whether every member of `group` is known to have the active access list.
     fn all_have_list(&self, group: &Group) -> bool {
         let without = self.without_list.as_ref();
         without.is_some_and(|ids| ids.iter().all(|id| group.members.get(*id).is_none()))
@@ -87,14 +91,14 @@ impl GroupWork {
 }
 
 impl KeyServer {
-    /// Queues a change an administrator asked for.
+    /// Queues a key change. `ticket` identifies the admin request to respond to, if any.
     pub(super) fn want(&mut self, group_id: u32, change: Change, ticket: Option<AdminTicket>) {
         self.agenda.look_at_all();
         let work = self.work.entry(group_id).or_default();
         work.wanted.push_back(Wanted { change, ticket });
     }
 
-    /// Plans what is wanted or due in those of `groups` that have nothing in flight.
+    /// Starts the next queued or scheduled change in each of `groups` that has no change in flight.
     pub(super) fn start_changes(
         &mut self,
         now: Instant,
@@ -198,7 +202,8 @@ impl KeyServer {
         }
     }
 
-    /// When a group's next change is due; `None` when nothing is, or something is in flight.
+    /// Returns when a group's next key change or pseudotime resync is due. Returns `None` if
+    /// nothing is scheduled or a change is in flight.
     fn change_due(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.scheduled(now, group_id)?;
         let ready = self
@@ -212,7 +217,7 @@ impl KeyServer {
         Some(scheduled.min(retry.map_or(now, |retry| retry.max(now))))
     }
 
-    /// The same by the schedule and by what administrators want.
+    /// Returns when a group's next scheduled or queued change is due, ignoring pseudotime resyncs.
     fn scheduled(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
@@ -242,7 +247,7 @@ impl KeyServer {
         Some(due)
     }
 
-    /// When the first change of any group is due.
+    /// Returns when the earliest change of any group is due.
     pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
         if self.role != Role::Primary {
             return None;
@@ -250,7 +255,7 @@ impl KeyServer {
         self.agenda.next(now)
     }
 
-    /// The group is gone, and with it what was to change.
+    /// Drops the pending changes of a deleted group and fails their admin requests.
     pub(super) fn abandon_changes(&mut self, group_id: u32) {
         let Some(work) = self.work.remove(&group_id) else {
             return;
@@ -263,7 +268,8 @@ impl KeyServer {
         }
     }
 
-    /// A planned change came back from the log.
+    /// Handles the outcome of an in-flight change: requeues the change or responds to its admin
+    /// request.
     pub(super) fn settle_change(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
         let Some(work) = self.work.get_mut(&group_id) else {
             return;
@@ -273,14 +279,15 @@ impl KeyServer {
             return;
         };
         let answer = match outcome {
-            // Planned against an older state: plan it again. Or somebody who was not registered can be evicted now.
+            // Requeue the change. Either it was planned against an outdated state, or a placeholder
+            // was just registered and can now be evicted.
             Outcome::Superseded
             | Outcome::Refused(Refused::SpiTaken)
             | Outcome::Registered { .. } => {
                 work.wanted.push_front(wanted);
                 return;
             }
-            // It was evicted while this waited for its turn.
+            // The member was already evicted while this request was queued.
             Outcome::Refused(Refused::Evicted) => Ok(self.evicted_before(group_id)),
             Outcome::Rekeyed { generation, number } => {
                 let sent = number.and_then(|number| self.sent(group_id, number));

@@ -1,4 +1,5 @@
-//! What comes from the log: committed commands, what follows from each of them here, and snapshots.
+//! Applies committed Raft commands, runs their local side effects, and takes and restores
+//! snapshots.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::state::State;
 use crate::state::command::{Action, Command};
 
 impl KeyServer {
-    /// The octets of a snapshot of the replicated state. They contain keys.
+    /// Encodes a snapshot of the replicated state. The result contains secret keys.
     pub fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
         self.state.encode()
     }
@@ -25,7 +26,8 @@ impl KeyServer {
         let (time, unix_ms) = (self.state.time(), self.state.unix_ms());
         self.clock = LogClock::new(now, self.unix.read(now), time, unix_ms);
         if self.role != Role::NoQuorum {
-            // The role is known: what comes now is no replay of the disk.
+            // The role is already known, so subsequent commands are live and not replayed from
+            // disk.
             self.clock.change_primary();
         }
         self.follow_policies();
@@ -40,7 +42,8 @@ impl KeyServer {
         Ok(())
     }
 
-    /// Takes in a command that was committed at `index`. Commands must come in the order of the log, each once.
+    /// Applies the command that was committed at `index`. Commands must be passed in log order,
+    /// each exactly once.
     pub fn handle_committed(
         &mut self,
         now: Instant,
@@ -90,7 +93,8 @@ impl KeyServer {
             let made = now.checked_sub(Duration::from_millis(age));
             self.spoke_at = self.spoke_at.max(made.unwrap_or(self.spoke_at));
         }
-        // A command of an earlier primary, or of another secondary, may be old.
+        // Synchronise only to the current primary. A command from an earlier primary or from
+        // another secondary may be old.
         let follows = matches!(&self.role, Role::Secondary { primary: Some(primary) }
             if *primary == command.proposer);
         let age_ms = self.unix.read(now).checked_sub(command.unix_ms);
@@ -98,8 +102,9 @@ impl KeyServer {
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
     }
 
-    /// A command was applied: what follows from it here. `first` is false for one that was applied before, and `excluded` what
-    /// [`Self::excluded_by`] said of it.
+    /// Runs the local side effects of an applied command. `first_apply` is false for a duplicate
+    /// command. `excluded` is the result of [`Self::excluded_identities`] from before the command
+    /// was applied.
     fn follow_up(
         &mut self,
         now: Instant,
@@ -110,7 +115,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         match &command.action {
-            // What follows from the end of a delivery needs what was known before it.
+            // The caller handles `Delivered`, because that needs the state from before the command
+            // was applied.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
                 if let Outcome::Registered {

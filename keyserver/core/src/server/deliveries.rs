@@ -17,7 +17,8 @@ use crate::state::command::{Action, Command, Rekey, RekeyReason};
 use crate::state::group::Group;
 use crate::state::sent_rekeys::SentRekey;
 
-/// Whether a rekey carries traffic keys. The acknowledgement of another one says nothing about who has them.
+/// Returns whether a rekey carries traffic keys. Only the acknowledgement of such a rekey shows
+/// that a member has the traffic keys.
 const fn tells_traffic_keys(sent: &SentRekey) -> bool {
     !matches!(
         sent.reason,
@@ -25,7 +26,7 @@ const fn tells_traffic_keys(sent: &SentRekey) -> bool {
     )
 }
 
-/// A rekey whose delivery ends with the command that is being applied.
+/// A rekey that the command being applied marks as delivered.
 pub(super) struct EndedDelivery {
     group_id: u32,
     sent: SentRekey,
@@ -33,7 +34,9 @@ pub(super) struct EndedDelivery {
 }
 
 impl GroupWork {
-    /// The delivery of `sent` is over. Whoever acknowledged it has the access list: it was in there, or all had it already.
+    /// Updates the set of members that may lack the access list after `sent` was delivered. A
+    /// member that acknowledged `sent` has the list, because a rekey only omits the list if all
+    /// members already have it.
     fn note_list(&mut self, group: &Group, sent: &SentRekey, silent: &[u64]) {
         if sent.transport != RekeyTransport::Unicast
             || sent.number < self.list_since
@@ -53,7 +56,8 @@ impl GroupWork {
 }
 
 impl KeyServer {
-    /// Identities of the members that `command` excludes when it is applied. Afterwards they are in no list.
+    /// Returns the identities of the members that `command` excludes. Call this before applying the
+    /// command, which removes them from the member table.
     pub(super) fn excluded_by(&self, command: &Command) -> Vec<String> {
         let Action::Rekey(rekey) = &command.action else {
             return Vec::new();
@@ -66,7 +70,8 @@ impl KeyServer {
             .collect()
     }
 
-    /// Tells the audit trail about a rekey that excludes the members `evicted`, and starts its delivery when this is the primary.
+    /// Emits the audit event for a committed rekey and, on the primary, queues its delivery.
+    /// `evicted` lists the identities that the rekey excludes.
     pub(super) fn announce(
         &mut self,
         now: Instant,
@@ -103,7 +108,8 @@ impl KeyServer {
             let work = self.work.get_mut(&rekey.group_id);
             let work = work.filter(|_| rekey.rekey_sa.is_some());
             let expired = work.map_or(Vec::new(), |work| std::mem::take(&mut work.expired));
-            // Which protocol they spoke is not known any more. They pass over what is of the other.
+            // Send both the G-IKEv2 and the GDOI datagrams, because the excluded members' protocol
+            // is no longer known. Members ignore datagrams of the other protocol.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded().chain(&expired) {
                 told.extend(self.addressed(it.remote, it.local, datagrams));
@@ -120,11 +126,12 @@ impl KeyServer {
             .add(now, *number, self.applied_index, &group.policy, told);
     }
 
-    /// Delivers again whatever may not have reached everybody: this key server just became primary.
+    /// Restarts all unfinished rekey deliveries after this key server became the primary.
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // The last rekey may have carried no traffic keys, or nobody may acknowledge: the next one tells everything again.
+            // Make the next rekey carry all keys and the access list. The last rekey may have
+            // carried no traffic keys, or members may not send acknowledgements.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
             work.without_list = last.is_none().then(BTreeSet::new);
@@ -137,7 +144,7 @@ impl KeyServer {
         }
     }
 
-    /// Sends what is due of every rekey that is being delivered.
+    /// Sends the due transmissions of all rekeys that are being delivered.
     pub(super) fn deliver(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let busy = self.work.iter().filter(|(_, work)| !work.is_idle());
         let groups: Vec<u32> = busy.map(|(group_id, _)| *group_id).collect();
@@ -195,8 +202,9 @@ impl KeyServer {
         }
     }
 
-    /// Addresses datagrams to `remote`, which registered at `registered_at` of this or another key server. Returns none for
-    /// the record of a member that was never registered.
+    /// Builds the transmits that send `datagrams` to the member at `remote`. `registered_at` is the
+    /// address of the key server that the member registered with. Returns nothing for a placeholder
+    /// registration.
     fn addressed<'a>(
         &self,
         remote: SocketAddr,
@@ -209,7 +217,8 @@ impl KeyServer {
         let own = || self.own.addresses.iter().copied();
         let same = own().find(|own| *own == registered_at.ip());
         let source = same.or_else(|| own().find(|own| own.is_ipv4() == remote.is_ipv4()));
-        // Without an address of this family the send fails, and that is reported.
+        // Fall back to the unspecified address if there is no local address of this family. The
+        // send then fails, and the failure is reported.
         let source = source.unwrap_or(match remote {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -223,12 +232,13 @@ impl KeyServer {
         datagrams.into_iter().map(transmit).collect()
     }
 
-    /// The rekey `number` of a group, as long as the state has it.
+    /// Returns rekey `number` of a group, if the replicated state still has it.
     pub(super) fn sent(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
         self.state.group(group_id)?.sent.get(number)
     }
 
-    /// The rekey whose delivery `action` ends. The state forgets it with its end when there are newer ones.
+    /// Returns the rekey that `action` marks as delivered. Call this before applying the action,
+    /// which drops the rekey from the state if newer rekeys exist.
     pub(super) fn ending_delivery(&self, action: &Action) -> Option<EndedDelivery> {
         let Action::Delivered {
             group_id,
@@ -246,7 +256,8 @@ impl KeyServer {
         })
     }
 
-    /// A delivery is over; `own` when this key server said so.
+    /// Handles a finished delivery: emits the audit event and removes members that missed too many
+    /// rekeys. `sent_by_self` is set if this key server proposed the `Delivered` command.
     pub(super) fn finish_delivery(
         &mut self,
         now: Instant,
@@ -270,9 +281,10 @@ impl KeyServer {
         {
             work.note_list(group, sent, silent);
             if group.sent.last().map(|last| last.number) == Some(sent.number) {
-                // Who registered again has all keys.
+                // A member whose old registration is gone does not count, because re-registering
+                // gives it all keys.
                 let all_told = silent.iter().all(|id| group.members.get(*id).is_none());
-                // Without acknowledgements nobody knows what arrived.
+                // Multicast rekeys are not acknowledged, so their arrival is unknown.
                 let unicast = sent.transport == RekeyTransport::Unicast;
                 let mut addressed = group.members.iter().filter(|it| sent.addresses(it));
                 work.all_acknowledged =

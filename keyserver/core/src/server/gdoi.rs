@@ -1,7 +1,8 @@
-//! Members that speak GDOI (RFC 6407): their registrations in two steps.
+//! Two-step registration of GDOI members (RFC 6407).
 //!
-//! First a member asks for the policy, which changes nothing. When it accepts, its registration is committed like any other, and
-//! it gets the keys that belong to that policy.
+//! First the member requests the policy, which changes no state. Once the member accepts the
+//! policy, its registration is committed like a G-IKEv2 registration, and it receives the keys for
+//! that policy.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,19 +26,20 @@ use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
 
-/// The end of members that speak GDOI.
+/// The GDOI responder and its pending registrations.
 pub(super) struct Gdoi {
     pub(super) responder: Responder,
-    /// Members that look at the policy.
+    /// Registrations whose member was sent the policy but has not accepted it yet.
     offered: BTreeMap<RegistrationHandle, Offered>,
-    /// Members that accepted it, by the command that admits them.
+    /// Registrations whose member accepted the policy, keyed by their pending `Register` command.
     accepted: BTreeMap<CommandKey, (RegistrationHandle, Offered)>,
 }
 
-/// What a member was offered.
+/// A policy offer to a GDOI member, with the keys to send once the member accepts.
 struct Offered {
     group_id: u32,
-    /// That of the group. With another one the keys may be others.
+    /// The group's generation at the time of the offer. If the generation changes, `keys` may be
+    /// stale.
     generation: u64,
     keys: KeyDownload,
     identity: MemberIdentity,
@@ -45,8 +47,8 @@ struct Offered {
 }
 
 impl KeyServer {
-    /// Serves members that speak GDOI and have one of these pre-shared keys, in groups whose policy admits them. Called again, it
-    /// replaces the keys.
+    /// Enables GDOI for members with one of these pre-shared keys, in groups whose policy allows
+    /// GDOI. A later call replaces the keys.
     pub fn serve_gdoi(&mut self, keys: Box<dyn PreSharedKeys>) {
         if let Some(gdoi) = &mut self.gdoi {
             return gdoi.responder.set_pre_shared_keys(keys);
@@ -59,14 +61,16 @@ impl KeyServer {
         self.follow_policies();
     }
 
-    /// After [`Self::serve_gdoi`]: also serves those with a certificate of these authorities, or with `None` no longer.
+    /// Enables GDOI certificate authentication with the given certificate and CAs, or disables it
+    /// with `None`. Has no effect before [`Self::serve_gdoi`].
     pub fn set_gdoi_certificate(&mut self, certificate: Option<Credentials>) {
         if let Some(gdoi) = &mut self.gdoi {
             gdoi.responder.set_certificate(certificate);
         }
     }
 
-    /// Takes in a datagram of GDOI. Answers `false` when it is something else, or no group admits members that speak it.
+    /// Processes a GDOI datagram. Returns `false` if the datagram is not GDOI or no group enables
+    /// GDOI.
     pub(super) fn handle_gdoi_datagram(
         &mut self,
         now: Instant,
@@ -134,7 +138,7 @@ impl KeyServer {
         }
     }
 
-    /// A member asks for the policy of a group.
+    /// Authorises a GDOI member's request and sends it the group's policy.
     fn offer_policy(
         &mut self,
         now: Instant,
@@ -160,7 +164,7 @@ impl KeyServer {
             Err(cause) => return self.refuse_gdoi(handle, &request, &identity, cause, entropy),
         };
         let Some(gdoi) = &mut self.gdoi else { return };
-        // A stale handle means that the member has given up.
+        // The call fails on a stale handle, which means that the member abandoned the exchange.
         if gdoi.responder.offer(handle, told.policy, entropy).is_ok() {
             let offered = Offered {
                 group_id,
@@ -173,7 +177,7 @@ impl KeyServer {
         }
     }
 
-    /// A member accepted the policy: it is to be committed that it is one.
+    /// Proposes the registration of a GDOI member that accepted the policy.
     fn admit_gdoi(
         &mut self,
         now: Instant,
@@ -182,7 +186,8 @@ impl KeyServer {
         sender_ids: u16,
         entropy: &mut dyn Entropy,
     ) {
-        // A member may collect offers and accept them together: what counts against it has to be looked at again.
+        // Check the rate limit again, because a member could collect several offers and accept them
+        // all at once.
         let mut under_way = self.gdoi.iter().flat_map(|gdoi| gdoi.accepted.values());
         let twice = under_way
             .any(|(_, it)| it.group_id == offered.group_id && it.identity == offered.identity);
@@ -205,7 +210,8 @@ impl KeyServer {
             remote: offered.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // It gets no message that could be cut.
+            // GDOI members receive no IKEv2 messages, so they must not disable IKE fragmentation
+            // for the group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, entropy),
@@ -217,7 +223,8 @@ impl KeyServer {
         }
     }
 
-    /// A registration was committed that may be one of ours: now the member gets its keys.
+    /// Sends the keys to the GDOI member that is waiting for the committed command `key`, if there
+    /// is such a member.
     pub(super) fn answer_gdoi(
         &mut self,
         key: &CommandKey,
@@ -230,7 +237,8 @@ impl KeyServer {
         };
         let group = self.state.group(offered.group_id);
         let granted = registration::admitted(outcome).and_then(|registration_id| {
-            // Between the two steps came other keys: the member begins again.
+            // If the keys changed between the offer and the commit, the member must restart its
+            // registration.
             let group = group.filter(|group| group.generation == offered.generation);
             let member = group.and_then(|group| group.members.get(registration_id));
             group.zip(member).ok_or(RefusalCause::TimedOut)
@@ -268,7 +276,8 @@ impl KeyServer {
         cause: RefusalCause,
         entropy: &mut dyn Entropy,
     ) {
-        // Elsewhere, or later, there may be another answer: members go on to the next key server when they hear nothing.
+        // Send no notification if another key server or a later attempt may succeed. A member that
+        // gets no response tries the next key server.
         let notification = match cause {
             RefusalCause::Group | RefusalCause::GroupName => {
                 Some(NotifyType::INVALID_ID_INFORMATION)

@@ -1,5 +1,5 @@
-//! Committed rekeys that wait for the other key servers: members get a new key when every key server in contact holds it,
-//! not only the majority that committed it.
+//! Delays committed rekeys until they are replicated. Members receive a new key once all reachable
+//! key servers have it, not just the majority that committed it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -9,31 +9,34 @@ use gikev2::{Entropy, Transmit};
 
 use super::KeyServer;
 
-/// How long a rekey waits at most, and which part of the activation delay. A key server that is slow or has just gone must not
-/// delay it: senders change keys after that time, whether or not all receivers have them.
+/// Maximum time that a rekey waits for replication. The wait is also capped at a fraction of the
+/// activation delay.
+///
+/// A slow or failed key server must not hold up a rekey. Senders switch keys after the activation
+/// delay, whether or not all receivers have the new keys.
 const PATIENCE: Duration = Duration::from_millis(250);
 const PART_OF_ACTIVATION_DELAY: u32 = 4;
 
-/// Rekeys of one group that wait, oldest first.
+/// One group's rekeys that are waiting for replication, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct HeldBack {
     rekeys: VecDeque<Held>,
 }
 
-/// A rekey that waits.
+/// A committed rekey that is waiting for replication.
 #[derive(Debug)]
 pub(super) struct Held {
-    /// Its number in the group.
+    /// Per-group sequence number of the rekey.
     pub(super) number: u64,
-    /// What the members it excludes are told.
+    /// Datagrams that notify the members that the rekey excludes.
     pub(super) told: Vec<Transmit>,
-    /// Its position in the log, or a later one.
+    /// A Raft log index at or after the rekey's entry.
     index: u64,
     until: Instant,
 }
 
 impl HeldBack {
-    /// Holds the rekey `number` back until the log is held everywhere through `index`.
+    /// Queues rekey `number` until all reachable key servers have the log up to `index`.
     pub(super) fn add(
         &mut self,
         now: Instant,
@@ -51,7 +54,7 @@ impl HeldBack {
         });
     }
 
-    /// The next rekey that may go out.
+    /// Removes and returns the oldest rekey if it is replicated or its wait has timed out.
     pub(super) fn next(&mut self, now: Instant, replicated: u64) -> Option<Held> {
         self.rekeys
             .pop_front_if(|held| held.index <= replicated || held.until <= now)
@@ -67,15 +70,16 @@ impl HeldBack {
 }
 
 impl KeyServer {
-    /// The position in the log through which every other key server in contact is to hold it before a rekey goes out;
-    /// `None` when nothing waits. Answer with [`Self::handle_replicated`] as soon as they do.
+    /// Returns the log index that all other reachable key servers must have before the next rekey
+    /// is sent, or `None` if no rekey is waiting. Call [`Self::handle_replicated`] as soon as they
+    /// reach that index.
     pub fn awaits_replication(&self) -> Option<u64> {
         let held = self.work.values().flat_map(|work| &work.held.rekeys);
         let indexes = held.map(|held| held.index);
         indexes.filter(|index| *index > self.replicated).min()
     }
 
-    /// Every other key server in contact holds the log through `index`.
+    /// Records that all other reachable key servers have the log up to `index`.
     pub fn handle_replicated(&mut self, now: Instant, index: u64, entropy: &mut dyn Entropy) {
         self.replicated = self.replicated.max(index);
         self.advance(now, entropy);

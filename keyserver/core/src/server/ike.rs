@@ -1,4 +1,4 @@
-//! Registrations by G-IKEv2: from the request through the log to the answer.
+//! G-IKEv2 registration: authorises the request, commits it through Raft and sends the response.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,14 +20,16 @@ use crate::state::group::Group;
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
 use crate::state::spi::DataSpi;
 
-/// How long a registration may take to be committed. Shorter than the responder's own patience.
+/// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
 const DECISION_TIME: Duration = Duration::from_secs(20);
 
-/// How long a registration waits for the group to be told of, or for its first keys: they are made while its first members
-/// start. Shorter than a member waits for an answer before it asks the next key server.
+/// Maximum time that a registration waits for its group to be created and get its first keys, which
+/// happens while the first members start. Shorter than the timeout after which a member tries the
+/// next key server.
 const TOO_EARLY: Duration = Duration::from_millis(800);
 
-/// Registrations that wait for their group or for the log, which registration came over which IKE SA, and who had how many lately.
+/// Local registration state: the pending requests, the registrations made over each IKE SA, and the
+/// rate limiter.
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
     early: Vec<Asked>,
@@ -36,12 +38,12 @@ pub(super) struct Registrations {
     pub(super) pace: Pace,
 }
 
-/// A registration that was asked for.
+/// A registration request that has not been proposed to Raft yet.
 #[derive(Debug)]
 struct Asked {
     handle: RegistrationHandle,
     request: Box<RegistrationRequest>,
-    /// Until when it waits for the group and its keys.
+    /// Deadline for the group and its keys to become available.
     patient_until: Instant,
 }
 
@@ -52,7 +54,7 @@ struct Waiting {
     deadline: Instant,
 }
 
-/// Who asks to be registered, and where the answer goes.
+/// The identity and address of a registering member, with the handle for responding to it.
 #[derive(Debug)]
 struct Applicant {
     handle: RegistrationHandle,
@@ -103,7 +105,7 @@ impl KeyServer {
                     self.audit
                         .push_back(AuditEvent::Authenticated { identity, remote });
                 }
-                // This key server rekeys by GSA_REKEY only.
+                // This key server never rekeys in-band. It only sends GSA_REKEY messages.
                 Event::InbandRekeyed { .. } => {}
                 Event::Closed { ike_sa, .. } => {
                     self.registrations.sessions.remove(&ike_sa);
@@ -154,7 +156,8 @@ impl KeyServer {
         }
     }
 
-    /// Proposes a registration that the policy allows: the command and the group. `None` when it was granted without a quorum.
+    /// Authorises and proposes a registration. Returns the command key and the group ID, or `None`
+    /// if the registration was granted without a quorum.
     fn admit(
         &mut self,
         now: Instant,
@@ -194,7 +197,7 @@ impl KeyServer {
         Ok(Some((key, group_id)))
     }
 
-    /// The group that a member asks for, with its number.
+    /// Looks up the group that a member requested and returns it with its ID.
     pub(super) fn group_asked_for(
         &self,
         group: &Identification,
@@ -204,20 +207,21 @@ impl KeyServer {
         Ok((group_id, group))
     }
 
-    /// The name of the group that a member asks for, or what it said when there is none.
+    /// Returns the name of the group that a member requested, or the identifier that the member
+    /// sent if the group does not exist.
     pub(super) fn asked_for(&self, group: &Identification) -> String {
         let id = group.group_id();
         id.map_or_else(|| group.to_string(), |id| self.group_name(id))
     }
 
-    /// Judges those again that came before their group or its keys.
+    /// Retries the registrations that arrived before their group or its keys existed.
     pub(super) fn judge_early(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         for asked in std::mem::take(&mut self.registrations.early) {
             self.handle_registration(now, asked, entropy);
         }
     }
 
-    /// A registration was committed: now the member may hear about it.
+    /// Sends the response to the member whose `Register` command was committed.
     pub(super) fn answer_registration(
         &mut self,
         now: Instant,
@@ -241,7 +245,8 @@ impl KeyServer {
         };
         let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
         let handle = applicant.handle;
-        // A stale handle means that the member has given up; its record falls to the next registration.
+        // The call fails on a stale handle, which means that the member abandoned the exchange. The
+        // member's next registration replaces the committed record.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             let session = self.registrations.sessions.entry(handle.ike_sa());
             session.or_default().push((group_id, registration_id));
@@ -266,7 +271,7 @@ impl KeyServer {
         self.give_up(now, RefusalCause::TimedOut, late, entropy);
     }
 
-    /// No quorum: nobody waiting can be admitted.
+    /// Rejects all uncommitted registrations because the quorum was lost.
     pub(super) fn refuse_waiting(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.give_up(now, RefusalCause::NoQuorum, |_| true, entropy);
     }
@@ -296,7 +301,7 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         let refusal = registration::refusal(cause);
-        // A stale handle: the member does not wait for an answer any more.
+        // Ignore a stale handle, which means that the member no longer waits for a response.
         let _stale = self
             .responder
             .refuse(now, applicant.handle, refusal, entropy);

@@ -1,7 +1,8 @@
-//! Repeats evictions that the other key servers lost because they were restored from snapshots (ADR 16).
+//! Reapplies evictions that the other key servers lost because they were restored from snapshots
+//! (ADR 16).
 //!
-//! The key server that still knew them has discarded its log and joined the others. It proposes the evictions itself,
-//! whether or not it is the primary.
+//! The key server that still had the evictions has discarded its log and joined the restored
+//! cluster. It proposes the evictions itself, whether or not it is the primary.
 
 use std::time::Instant;
 
@@ -30,7 +31,8 @@ pub(super) struct LostEvictions {
 }
 
 impl KeyServer {
-    /// Returns every eviction that this key server knows, including those that it has yet to repeat.
+    /// Returns every eviction that this key server knows, including evictions that it has yet to
+    /// reapply.
     pub fn evictions(&self) -> Vec<Eviction> {
         let mut all = self.lost_evictions.pending.clone();
         for group in self.state.groups().values() {
@@ -44,17 +46,19 @@ impl KeyServer {
         all
     }
 
-    /// Evicts these identities again, once this key server is current, unless the replicated state has evicted them.
+    /// Queues evictions to reapply once this key server's state is up to date. Evictions that are
+    /// already in the replicated state are skipped.
     pub fn restore_evictions(&mut self, evictions: Vec<Eviction>) {
         self.lost_evictions.pending = evictions;
     }
 
-    /// Returns whether the work of [`Self::restore_evictions`] is unfinished.
+    /// Returns whether evictions queued by [`Self::restore_evictions`] are still pending.
     pub fn is_restoring_evictions(&self) -> bool {
         !self.lost_evictions.pending.is_empty()
     }
 
-    /// Proposes the next step of the next lost eviction.
+    /// Proposes the next command needed to reapply a lost eviction: a placeholder registration or
+    /// the eviction rekey.
     pub(super) fn repeat_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();

@@ -1,10 +1,12 @@
-//! How often one member may register.
+//! Per-member rate limit for registrations.
 //!
-//! Each registration takes Sender-IDs that nobody gets again under the same keys, and a place in the log. One member that
-//! registers without end would use them up, and everybody would have to register again for new ones.
+//! Each registration consumes a log entry and Sender-IDs that cannot be reused under the same keys.
+//! A member that registers in a loop would exhaust the Sender-IDs and force all members to
+//! re-register.
 //!
-//! What counts is what was committed, at the time of the log: key servers count together, and what is applied late, or again
-//! after a start, counts for when it was. The count itself is no replicated state. It decides only what is proposed.
+//! The limiter counts committed registrations at their log timestamps. All key servers therefore
+//! share one limit, and late or replayed commands count at their original time. The limiter is not
+//! part of the replicated state and only controls which registrations are proposed.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,28 +16,30 @@ use crate::audit::RefusalCause;
 use crate::identity::MemberIdentity;
 use crate::log_time::LogTime;
 
-/// Registrations that a member may make at once: a program that crashes and starts again needs some.
+/// Number of registrations that a member may make in a burst. This allows for a process that
+/// crashes and restarts.
 const AT_ONCE: u64 = 10;
-/// Milliseconds after which it may make one more.
+/// Time in milliseconds after which a member may make one more registration.
 const EACH_MS: u64 = 5_000;
 
-/// How much members have registered lately.
+/// A token bucket for the registrations of each member in each group.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// When a member, by group, may make all its registrations at once again.
+    /// The time at which each token bucket is full again, keyed by group ID and member identity.
     whole: BTreeMap<(u32, MemberIdentity), LogTime>,
-    /// When those that may already are forgotten.
+    /// The time at which full token buckets are next removed from the map.
     sweep: LogTime,
 }
 
 impl Pace {
-    /// Whether a member may register at `time`.
+    /// Returns whether a member may register at `time`.
     fn allows(&self, time: LogTime, group_id: u32, identity: &MemberIdentity) -> bool {
         let whole = self.whole.get(&(group_id, identity.clone()));
         whole.is_none_or(|whole| whole.millis_since(time) <= (AT_ONCE - 1) * EACH_MS)
     }
 
-    /// Counts a registration that was made at `time`. Several may have been under way at once: the member waits longer then.
+    /// Records a registration made at `time`. Concurrent registrations can exceed the burst size,
+    /// in which case the member waits longer afterwards.
     pub(super) fn count(&mut self, time: LogTime, group_id: u32, identity: &MemberIdentity) {
         if time >= self.sweep {
             self.whole.retain(|_, whole| *whole > time);
@@ -74,7 +78,8 @@ mod tests {
         MemberIdentity::new(&Identification::fqdn(name), None)
     }
 
-    /// How often a member gets in that asks without end at `time`.
+    /// Registers a member repeatedly at `time` and returns how many registrations the limiter
+    /// allows.
     fn admitted(pace: &mut Pace, time: LogTime, group_id: u32, name: &str) -> u64 {
         let mut count = 0;
         while pace.allows(time, group_id, &member(name)) {

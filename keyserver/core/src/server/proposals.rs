@@ -1,7 +1,7 @@
-//! Commands on their way into the log.
+//! Tracks commands that have been proposed to Raft but not applied yet.
 //!
-//! A proposal stays until its command was applied. Whatever happens to it, it is proposed again under the same name:
-//! when it was committed after all, applying it twice changes nothing.
+//! A proposal is retried with the same idempotency key until its command is applied. If an earlier
+//! attempt was committed after all, applying the duplicate changes nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,20 +12,20 @@ use super::{KeyServer, Role};
 use crate::log_time::{LogTime, TICK_INTERVAL};
 use crate::state::command::{Action, Command, CommandKey};
 
-/// How long an unknown outcome is waited for before the command is proposed again.
+/// Time to wait for an outcome before a command is proposed again.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// How soon after a known failure the command is proposed again.
+/// Delay before a command is proposed again after a reported failure.
 const FAILED_RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// A command to be committed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
-    /// Its name, for [`KeyServer::handle_proposal_failed`].
+    /// The command's idempotency key, to pass to [`KeyServer::handle_proposal_failed`].
     pub key: CommandKey,
     pub command: Command,
 }
 
-/// Commands on their way into the log.
+/// Commands that this key server has proposed and that have not been applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     waiting: BTreeMap<CommandKey, Waiting>,
@@ -37,7 +37,7 @@ struct Waiting {
     command: Command,
     retry: Instant,
     ready: bool,
-    /// Whether it was given out: it never changes from then on.
+    /// Whether `poll` has returned the command. The command must not change after that.
     given: bool,
 }
 
@@ -54,17 +54,17 @@ impl Proposals {
         self.ready.push_back(key);
     }
 
-    /// The command was applied. Answers whether it was one of ours.
+    /// Removes an applied command. Returns whether the command was pending on this key server.
     pub(super) fn settle(&mut self, key: &CommandKey) -> bool {
         self.waiting.remove(key).is_some()
     }
 
-    /// The command is not wanted any more.
+    /// Stops proposing the command `key`.
     pub(super) fn withdraw(&mut self, key: &CommandKey) {
         self.waiting.remove(key);
     }
 
-    /// None of the commands is wanted any more that do what `unwanted` says.
+    /// Stops proposing all commands whose action matches `predicate`.
     pub(super) fn withdraw_all(&mut self, unwanted: impl Fn(&Action) -> bool) {
         self.waiting
             .retain(|_, waiting| !unwanted(&waiting.command.action));
@@ -104,7 +104,8 @@ impl Proposals {
         }
     }
 
-    /// Returns the next command that `allowed` accepts. One that was never returned before is stamped with `time`.
+    /// Returns the next command that `allowed` accepts. The first time a command is returned, its
+    /// timestamp is advanced to `time`.
     pub(super) fn poll(
         &mut self,
         time: Option<LogTime>,
@@ -133,15 +134,18 @@ impl Proposals {
 }
 
 impl KeyServer {
-    /// A proposal was refused or lost, or its fate is unknown: it is proposed again under the same name.
+    /// Schedules a retry, with the same idempotency key, of a proposal that was rejected, was lost
+    /// or has an unknown outcome.
     pub fn handle_proposal_failed(&mut self, now: Instant, proposal: &CommandKey) {
         self.proposals.failed(now, proposal);
     }
 
-    /// The next command to be committed. Polled when time has passed since the last event, too.
+    /// Returns the next command to propose to Raft. Also call this when only time has passed since
+    /// the last event.
     ///
-    /// A key server that has not heard of its primary yet does not know the time well enough to write it into a
-    /// command: it waits for the primary's first one, which comes at once. During a reset all other commands wait.
+    /// A secondary cannot timestamp commands until its clock is synchronised. It therefore holds
+    /// them until the first command from the primary, which follows the election immediately.
+    /// During a key reset, only the reset's own commands are returned.
     pub fn poll_proposal(&mut self) -> Option<Proposal> {
         match (&self.role, &self.reset) {
             (_, Some(reset)) => {
@@ -160,14 +164,16 @@ impl KeyServer {
         }
     }
 
-    /// Lets the others know the time when no command of this primary did. Those of others tell nobody that it leads.
+    /// Proposes a tick if this primary has had no command applied for `TICK_INTERVAL`, so that
+    /// secondaries learn the time. Commands from secondaries do not count, because clocks only
+    /// synchronise to the primary.
     pub(super) fn tick(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.spoke_at + TICK_INTERVAL && !self.proposals.has_tick() {
             self.propose(now, Action::Tick, entropy);
         }
     }
 
-    /// Proposes an action; its name.
+    /// Proposes an action and returns the command's idempotency key.
     pub(super) fn propose(
         &mut self,
         now: Instant,
@@ -199,7 +205,7 @@ impl KeyServer {
         key
     }
 
-    /// Proposes to forget members. No key changes.
+    /// Proposes the removal of members. Does not trigger a rekey.
     pub(super) fn propose_removal(
         &mut self,
         now: Instant,

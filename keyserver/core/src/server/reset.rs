@@ -1,8 +1,9 @@
 //! Replaces all keys when the stored state may be older than what members have seen (ADR 16).
 //!
-//! A disk or a virtual machine can come back from a snapshot without any sign of it. Its Sender-ID and Message ID counters
-//! are then too low, and using them would repeat AES-GCM nonces. So a primary whose state no running key server confirms
-//! starts a new epoch with random keys in every group before it commits anything else.
+//! A disk or a virtual machine can be restored from a snapshot undetectably. Its Sender-ID and
+//! Message ID counters are then too low, and using them would repeat AES-GCM nonces. Unless a
+//! running key server confirms the state, a new primary therefore starts a new epoch with random
+//! keys in every group before it commits anything else.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -18,16 +19,19 @@ use crate::rekey::plan::Change;
 use crate::state::command::{Action, Command, CommandKey};
 use crate::state::group::Group;
 
-/// Progress of a reset on the primary. It is not replicated: if the primary fails, the next one starts over.
+/// Progress of a key reset on the primary. Not replicated: if the primary fails, the next primary
+/// restarts the reset.
 #[derive(Debug, Default)]
 pub(super) struct Reset {
     /// The only command that may be proposed now.
     pub(super) in_flight: Option<CommandKey>,
-    /// Whether a first command was committed, so that all earlier entries of the log are applied.
+    /// Whether the reset's first command was committed, which implies that all earlier log entries
+    /// are applied.
     caught_up: bool,
-    /// Groups that have their new keys.
+    /// IDs of the groups whose keys have been replaced.
     done: BTreeSet<u32>,
-    /// Whether the SPI counter, which all groups share, has moved past the SPIs that members may hold.
+    /// Whether the SPI counter, which all groups share, has moved past the SPIs that members may
+    /// hold.
     spis_skipped: bool,
     pub(super) retry_at: Option<Instant>,
 }
@@ -35,7 +39,8 @@ pub(super) struct Reset {
 impl KeyServer {
     /// Makes this key server replace all keys before it commits anything else as primary.
     ///
-    /// Call this before [`Self::handle_role`] makes it the primary, unless enough of its voters were [current](Self::is_current).
+    /// Call this before [`Self::handle_role`] makes it the primary, unless enough of the key
+    /// servers that voted for it had [up-to-date state](Self::is_current).
     pub fn start_reset(&mut self) {
         self.current = false;
         self.reset = Some(Reset::default());
@@ -47,13 +52,14 @@ impl KeyServer {
         }
     }
 
-    /// Returns whether this process has seen the state of a working primary since it started, so that a restored snapshot
-    /// cannot have left it behind.
+    /// Returns whether this process has synchronised with a working primary since it started. If
+    /// so, its state cannot be a stale restored snapshot.
     pub fn is_current(&self) -> bool {
         self.current
     }
 
-    /// Returns whether this key server is the primary and commands of secondaries may enter the log.
+    /// Returns whether this key server is the primary and accepts commands forwarded by
+    /// secondaries.
     pub fn accepts_commands(&self) -> bool {
         self.role == Role::Primary && self.reset.is_none()
     }
@@ -64,13 +70,15 @@ impl KeyServer {
         reset.is_some_and(|reset| !reset.done.contains(&group_id))
     }
 
-    /// Proposes a tick on a secondary that is not current. Only a primary that accepts commands commits it.
+    /// Proposes a tick on a secondary whose state may be stale. The commit confirms the state,
+    /// because a primary only accepts the tick when no key reset is pending.
     pub(super) fn confirm_state(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.current
             && matches!(self.role, Role::Secondary { .. })
             && !self.proposals.has_tick()
         {
-            // This key server may not know the time yet, and zero does not move it.
+            // Use a zero timestamp, which does not advance replicated time, because this key
+            // server's clock may not be synchronised yet.
             self.propose_at(now, LogTime::ZERO, Action::Tick, entropy);
         }
     }
@@ -124,7 +132,8 @@ impl KeyServer {
         }
     }
 
-    /// Records that a command of this process was applied.
+    /// Updates the state confirmation and the reset progress after a command proposed by this
+    /// process was applied.
     pub(super) fn handle_own_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.current = true;
@@ -143,8 +152,9 @@ impl KeyServer {
     }
 }
 
-/// Ends the delivery of a stored rekey, if there is one. It may have been uncommitted when the snapshot was taken, and a
-/// different message may have been sent under its Message ID since.
+/// Returns the action that cancels the group's first undelivered rekey, if any. That rekey may have
+/// been uncommitted when the snapshot was taken, and a different message may have been sent under
+/// its Message ID since.
 fn cancel_delivery(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered().next()?;
     let addressed = group.members.iter().filter(|member| sent.addresses(member));

@@ -1,4 +1,4 @@
-//! What changes when this key server, or another one, becomes the primary.
+//! Handles changes of this key server's Raft role.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::log_time::TICK_INTERVAL;
 use crate::state::command::Action;
 
 impl KeyServer {
-    /// Takes in what the consensus says about this key server's role.
+    /// Updates this key server's role and term as reported by Raft.
     pub fn handle_role(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
         self.term = term;
         if role == self.role {
@@ -20,14 +20,15 @@ impl KeyServer {
         if self.role != Role::Primary {
             self.reset = None;
         }
-        // A tick means something else in each role.
+        // Drop pending ticks, because a primary's tick publishes the time, whereas a secondary's
+        // tick confirms its state.
         self.proposals
             .withdraw_all(|action| matches!(action, Action::Tick));
         self.agenda.look_at_all();
         self.certificate_ends.take_role(&self.role, &self.state);
         self.watch_quorum(now);
         self.clock.change_primary();
-        // Its first command may have come before the news that it leads.
+        // The new primary's first command may have been applied before this role update arrived.
         if let Role::Secondary {
             primary: Some(primary),
         } = &self.role
@@ -39,8 +40,9 @@ impl KeyServer {
         if was_primary {
             self.work.clear();
             self.desk.fail_all(&AdminError::Undecided);
-            // Whoever leads next decides again. Proposed again after an outage of hours, these would change keys by an old
-            // plan, or delete a group that was made again since.
+            // Drop the commands that only a primary proposes, and let the next primary decide
+            // again. If retried after hours of outage, they could apply a stale rekey plan or
+            // delete a group that has since been recreated.
             self.proposals.withdraw_all(is_up_to_the_primary);
         }
         match self.role {
@@ -48,7 +50,8 @@ impl KeyServer {
             Role::Primary => {
                 self.current = true;
                 self.resume_deliveries(now);
-                // The others count by the clock of the primary: the sooner they hear of it the better.
+                // Propose a tick immediately, so that secondaries can synchronise to this primary's
+                // clock.
                 self.propose(now, Action::Tick, entropy);
             }
             Role::Secondary { .. } => {}
@@ -58,7 +61,8 @@ impl KeyServer {
         self.advance(now, entropy);
     }
 
-    /// Whether it leads, or has heard the one that does: only then does it know the time well enough.
+    /// Returns whether this key server is the primary or has synchronised its clock to the primary.
+    /// Only then is its time estimate reliable.
     pub(super) fn has_primary(&self) -> bool {
         match self.role {
             Role::Primary => true,
@@ -68,8 +72,8 @@ impl KeyServer {
     }
 }
 
-/// Whether such a command is a decision of the primary. Members that are to be removed may have said so themselves, and only
-/// to this key server.
+/// Returns whether `action` is a decision of the primary. `RemoveMembers` is not, because a leaving
+/// member may have notified only this key server.
 const fn is_up_to_the_primary(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)

@@ -1,4 +1,4 @@
-//! What this key server tells about groups and members. Never a key.
+//! Status reports about groups and members. The reports never contain secret keys.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,7 +20,7 @@ use crate::state::signing_key::{SigningKey, algorithm_name, fingerprint};
 use crate::state::traffic_key::{Chain, TrafficKey};
 
 impl KeyServer {
-    /// Names of all groups, in order of their numbers.
+    /// Returns the names of all groups, ordered by group ID.
     pub fn group_names(&self) -> Vec<String> {
         let groups = self.state.groups().values();
         groups.map(|group| group.policy.name.clone()).collect()
@@ -30,7 +30,7 @@ impl KeyServer {
         self.state.group_named(name).map(|(_, group)| &group.policy)
     }
 
-    /// State of a group.
+    /// Returns the status of the group called `name`.
     pub fn group_status(&self, now: Instant, name: &str) -> Option<GroupStatus> {
         let (group_id, group) = self.state.group_named(name)?;
         let time = self.clock.read(now);
@@ -51,7 +51,8 @@ impl KeyServer {
             }),
             next_rekey_ms: next.map(|(due, _)| due.millis_since(time)),
             keys_left_ms: keys_left_ms(group, time),
-            // What is wanted at once has no time of its own.
+            // Tasks that are due immediately have a due time of zero, so they are not reported as
+            // overdue.
             rekey_overdue_ms: next
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),
@@ -71,7 +72,7 @@ impl KeyServer {
         })
     }
 
-    /// Members of a group, by registration.
+    /// Returns the members of a group, ordered by registration ID.
     pub fn members(&self, name: &str) -> Option<Vec<MemberRow>> {
         let (_, group) = self.state.group_named(name)?;
         let row = |member: &Member| MemberRow {
@@ -94,7 +95,8 @@ impl KeyServer {
         Some(group.members.iter().map(row).collect())
     }
 
-    /// Who was evicted from a group, written as [`AdminRequest::Evict`](super::AdminRequest::Evict) takes it.
+    /// Returns a group's evicted identities, in the format that
+    /// [`AdminRequest::Evict`](super::AdminRequest::Evict) accepts.
     pub fn evicted(&self, name: &str) -> Option<Vec<EvictedIdentity>> {
         let (_, group) = self.state.group_named(name)?;
         let identity = |identity: &MemberIdentity| EvictedIdentity {
@@ -104,7 +106,7 @@ impl KeyServer {
         Some(group.members.evicted().iter().map(identity).collect())
     }
 
-    /// Fingerprint of the key that signs each group's rekeys, by name of the group.
+    /// Returns the fingerprint of each group's rekey signing key, keyed by group name.
     pub fn signing_keys(&self) -> BTreeMap<String, String> {
         let groups = self.state.groups().values();
         groups
@@ -115,12 +117,13 @@ impl KeyServer {
             .collect()
     }
 
-    /// Signing key of a group, for export.
+    /// Returns the signing key of a group, for export.
     pub fn signing_key(&self, name: &str) -> Option<&SigningKey> {
         self.state.group_named(name)?.1.signing_key.as_ref()
     }
 
-    /// Hop limit and interface of datagrams to a multicast address, when a group sends its rekeys there.
+    /// Returns the hop limit and interface for a multicast address, if a group sends its rekeys to
+    /// that address.
     pub fn multicast_route(&self, to: std::net::IpAddr) -> Option<(u8, Option<&str>)> {
         let groups = self.state.groups().values();
         let mut transports = groups.flat_map(|group| {
@@ -146,7 +149,7 @@ impl KeyServer {
             .and_then(|work| work.delivery.acknowledged(sent.number));
         let acknowledged = match (sent.delivered, self.role == Role::Primary) {
             (true, _) => Some(sent.addressed.saturating_sub(sent.silent)),
-            // None has one while it waits for the other key servers.
+            // The count is zero while the rekey is still waiting for replication.
             (false, true) => Some(under_way.unwrap_or(0)),
             (false, false) => None,
         };
@@ -170,7 +173,7 @@ fn gdoi(group: &Group) -> GdoiStatus {
     }
 }
 
-/// Until the first association that is in force has lost its last key.
+/// Returns the milliseconds until the first active SA runs out of traffic keys.
 fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
     let chains = group.associations.slots().filter_map(|slot| slot.chain);
     let last = |chain: &Chain| chain.keys().iter().map(TrafficKey::gone).max();
@@ -180,7 +183,8 @@ fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
 }
 
 fn activity(group: &Group, member: &Member) -> MemberActivity {
-    // Nobody acknowledges what went by multicast, as does the rekey that tells of unicast.
+    // Multicast rekeys are not acknowledged. This includes the rekey that switches the group to
+    // unicast.
     let last = group.sent.last().filter(|sent| sent.addresses(member));
     let asked = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
     match (&group.policy.rekey.transport, member.acknowledges && asked) {

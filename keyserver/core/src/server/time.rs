@@ -1,9 +1,11 @@
-//! The group's pseudotime, and the registration checks of members, which use the same exchange.
+//! Handles pseudotime queries and registration checks from members. Both use the same exchange.
 //!
-//! A suspended virtual machine does not notice the pause: its monotonic clock continues where it stopped, and so does the
-//! group's time. Members keep counting. A member that registers afterwards has the key server's time, so packets between it
-//! and the others fall outside of the replay window. When a member reports a later time, a rekey makes all members request
-//! the time. That rekey changes no key, except that a staged key which members already use becomes current for all.
+//! While a key server's virtual machine is suspended, its monotonic clock and the group's
+//! pseudotime stop, but the members' clocks keep running. A member that registers afterwards gets
+//! the key server's time, so packets between it and older members fall outside the replay window.
+//!
+//! When a member reports a later time, a rekey makes all members query the pseudotime. That rekey
+//! changes no key, except that a staged key that some members already use becomes current for all.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,13 +22,14 @@ use crate::log_time::LogTime;
 use crate::state::group::Group;
 use crate::state::membership::Member;
 
-/// How far clocks may come apart: less does no harm.
+/// Clock skew below this threshold is harmless and is ignored.
 const APART: Duration = Duration::from_secs(1);
 
-/// For so long after a rekey members may still have had another time until then: that they are ahead is no news.
+/// Time after a rekey during which a member that is ahead triggers no further resync, because the
+/// member may not have corrected its pseudotime yet.
 const TOLD_MS: u64 = 60_000;
 
-/// The wall clock, carried on by the monotonic clock between readings.
+/// The wall clock, extrapolated with the monotonic clock between readings.
 #[derive(Clone, Copy)]
 pub(super) struct UnixClock {
     read_at: Instant,
@@ -45,7 +48,8 @@ impl UnixClock {
     }
 }
 
-/// Groups whose members may count a later time than this key server, and are to be told; and by how much they may be ahead.
+/// Groups that need a pseudotime resync, with how far their members may be ahead of this key
+/// server.
 #[derive(Debug, Default)]
 pub(super) struct Doubts(BTreeMap<u32, Duration>);
 
@@ -54,7 +58,8 @@ impl Doubts {
         self.0.get(&group_id).copied()
     }
 
-    /// Takes note of another doubt; whether it is the first about this group.
+    /// Requests a resync for a group with a member that is `ahead`. Returns `true` if no resync was
+    /// pending for the group.
     fn add(&mut self, group_id: u32, ahead: Duration) -> bool {
         let known = self.0.get(&group_id).copied();
         self.0
@@ -62,19 +67,19 @@ impl Doubts {
         known.is_none()
     }
 
-    /// The members are told by a rekey.
+    /// Clears a group's pending resync, for example after a rekey has been committed.
     pub(super) fn settle(&mut self, group_id: u32) {
         self.0.remove(&group_id);
     }
 }
 
 impl KeyServer {
-    /// Replicated time as this key server estimates it.
+    /// Returns this key server's estimate of replicated time.
     pub fn log_time(&self, now: Instant) -> LogTime {
         self.clock.read(now)
     }
 
-    /// Replicated time, as this key server may tell it.
+    /// Returns the replicated time that this key server may send to members or write into commands.
     pub(super) fn group_time(&self, now: Instant) -> LogTime {
         match self.role {
             Role::Primary => self.clock.read(now),
@@ -82,11 +87,13 @@ impl KeyServer {
         }
     }
 
-    /// Handles a gap of `stood` between this machine's clocks. Call it every few seconds, and before datagrams are handled.
+    /// Handles a `gap` between this host's clocks. Call this every few seconds, and before handling
+    /// datagrams.
     ///
-    /// The machine was suspended, its clock was set, or it was restored from a snapshot with its memory. All three look the
-    /// same, so the state counts as outdated: a primary replaces all keys, which also gives members its time. The group's time
-    /// does not follow the wall clock, which may be set to anything.
+    /// A gap means that the host was suspended, its clock was set, or it was restored from a memory
+    /// snapshot. These cases are indistinguishable, so the state is treated as stale. A primary
+    /// replaces all keys, which also resynchronises the members' pseudotime. The pseudotime does
+    /// not follow the wall clock, which can be set to any value.
     pub fn handle_standstill(&mut self, now: Instant, stood: Duration, entropy: &mut dyn Entropy) {
         if stood < APART {
             return;
@@ -99,7 +106,8 @@ impl KeyServer {
         self.advance(now, entropy);
     }
 
-    /// Responds to a request for the pseudotime or a registration check. Returns `false` when the datagram is something else.
+    /// Responds to a pseudotime query or a registration check. Returns `false` if the datagram is
+    /// neither.
     pub(super) fn handle_time_question(
         &mut self,
         now: Instant,
@@ -165,7 +173,8 @@ impl KeyServer {
     }
 }
 
-/// Returns whether a member at this position has every rekey, or will still be sent those that it lacks.
+/// Returns whether a member with this Rekey SA SPI and next Message ID has every rekey, or will
+/// still be sent the missing rekeys.
 fn is_up_to_date(group: &Group, member: &Member, (spi, next_message_id): (RekeySpi, u32)) -> bool {
     let has_all = group
         .rekey_sa

@@ -1,15 +1,16 @@
-//! Registrations while no quorum can be reached (ADR 10).
+//! Degraded registration while there is no Raft quorum (ADR 10).
 //!
-//! Nothing can be committed then, so a member gets only what is committed already: the policy, the traffic keys that
-//! live, and Sender-IDs that were set aside for this key server before. It gets no Rekey SA, since the key tree is
-//! replicated state. Its IKE SA stays up instead, and ends when there is a quorum again: a member without a Rekey SA
-//! registers again then.
+//! Nothing can be committed without a quorum, so a member only receives data that is already
+//! committed: the policy, the unexpired traffic keys, and Sender-IDs that this key server reserved
+//! earlier. The member gets no Rekey SA, because the key tree is replicated state. Instead, its IKE
+//! SA stays up and is deleted when the quorum returns, which makes the member re-register.
 //!
-//! Nobody is admitted who comes for the first time: it may reach a key server that has a quorum, where it gets everything.
-//! Only who found none comes back.
+//! A member's first attempt is always rejected, because another key server may have a quorum and
+//! offer a full registration. The member only retries here if it found no such key server.
 //!
-//! Which of the Sender-IDs set aside were granted is known to this process alone, which is enough: after a start, or when
-//! the state was replaced, the others are given up and new ones are set aside.
+//! Only this process tracks which reserved Sender-IDs it has granted. That is safe because it
+//! discards the remaining Sender-IDs and reserves a new block after a restart or a snapshot
+//! restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,38 +31,41 @@ use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAXIMUM_PER_REGISTRATION, SenderIds};
 
-/// How long a quorum is waited for before this key server admits members by itself. Another primary is there sooner, and a
-/// member that it admits has to register only once.
+/// Time without a quorum after which this key server accepts degraded registrations. A normal
+/// failover is faster, and waiting for it saves members a second registration.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a member is remembered that was turned away. It asks the others, of which each may be silent, before it comes
-/// back.
+/// How long a rejected first attempt is remembered. Before the member retries here, it tries all
+/// other key servers, each of which may time out.
 const COMES_BACK: Duration = Duration::from_secs(600);
-/// IKE SAs kept up for one member. One that starts again and again must not take the place of others.
+/// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
+/// other members.
 const IKE_SAS_PER_MEMBER: usize = 4;
 
-/// Sender-IDs set aside for each member of a group: all may have to register here, some of them several times, and one with
-/// several queues takes one for each.
+/// Number of Sender-IDs to reserve per group member. All members may have to register with this key
+/// server, some repeatedly, and a member needs one Sender-ID per queue.
 const PER_MEMBER: u32 = 16;
-/// Sender-IDs set aside for a small group.
+/// Number of Sender-IDs to reserve for a small group.
 const SMALL_GROUP: u32 = 256;
-/// The part of an epoch that is set aside at a time at most, as a divisor.
+/// One reservation takes at most the epoch's Sender-ID capacity divided by this value.
 const LARGEST_PART: u64 = 256;
-/// A group of which that part has fewer Sender-IDs sets none aside.
+/// Minimum size of a Sender-ID reservation. A group whose capacity only allows a smaller
+/// reservation gets none.
 const FEWEST: u32 = 16;
 
-/// What this key server holds ready for the loss of the quorum, and what it did since.
+/// State for operating without a quorum: the reserved Sender-IDs and the degraded registrations.
 pub(super) struct Emergency {
-    /// Since when there is no quorum.
+    /// The time at which the quorum was lost, or `None` while there is a quorum.
     since: Option<Instant>,
-    /// Whether the audit trail knows.
+    /// Whether the `QuorumLost` audit event has been emitted.
     told: bool,
     blocks: BTreeMap<u32, Block>,
-    /// Blocks on their way through the log.
+    /// Sender-ID reservations that are proposed but not applied yet, keyed by group ID.
     asked: BTreeMap<u32, CommandKey>,
-    /// When members were turned away, by group.
+    /// The time of each member's last rejected attempt, keyed by group ID and identity.
     turned_away: BTreeMap<(u32, MemberIdentity), Instant>,
-    /// Who registered without a quorum, by the IKE SA that tells it when there is one again.
+    /// Members that registered without a quorum, keyed by the IKE SA that is deleted when the
+    /// quorum returns.
     members: BTreeMap<IkeSaHandle, Guest>,
 }
 
@@ -71,11 +75,11 @@ struct Guest {
     groups: BTreeSet<u32>,
 }
 
-/// Sender-IDs of one epoch that nobody else grants.
+/// A range of one epoch's Sender-IDs that only this key server may grant.
 struct Block {
     epoch: u64,
     left: Range<u32>,
-    /// Whether the epoch can set no more aside.
+    /// Whether no more Sender-IDs can be reserved in this epoch.
     last: bool,
 }
 
@@ -91,13 +95,15 @@ impl Emergency {
         }
     }
 
-    /// The state was replaced: whether the blocks are still this key server's is not known.
+    /// Discards all Sender-ID reservations, which may no longer belong to this key server after the
+    /// state was replaced. Returns the pending reservation commands.
     pub(super) fn forget_blocks(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
         self.blocks.clear();
         std::mem::take(&mut self.asked).into_values()
     }
 
-    /// The group is gone. One that is made with its number later begins its Sender-IDs again.
+    /// Discards the reservations of a deleted group. A group that is recreated with the same ID
+    /// restarts its Sender-ID counter.
     pub(super) fn forget_group(&mut self, group_id: u32) {
         self.blocks.remove(&group_id);
         self.asked.remove(&group_id);
@@ -107,14 +113,15 @@ impl Emergency {
         self.members.remove(&ike_sa);
     }
 
-    /// When the loss of the quorum is more than a change of the primary.
+    /// Returns when to report the quorum as lost, because the outage has outlasted a normal
+    /// failover.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.since
             .filter(|_| !self.told)
             .map(|since| since + PATIENCE)
     }
 
-    /// Sender-IDs that can be granted in a group of this epoch.
+    /// Returns the number of reserved Sender-IDs that remain for a group in `epoch`.
     pub(super) fn sender_ids_left(&self, group_id: u32, epoch: u64) -> u32 {
         self.blocks
             .get(&group_id)
@@ -122,7 +129,8 @@ impl Emergency {
             .map_or(0, |block| block.left.end.saturating_sub(block.left.start))
     }
 
-    /// Members of a group that registered without a quorum and have not registered again.
+    /// Returns the number of group members that registered without a quorum and have not
+    /// re-registered.
     pub(super) fn members_of(&self, group_id: u32) -> usize {
         let guests = self.members.values();
         let of_group = guests.filter(|guest| guest.groups.contains(&group_id));
@@ -130,7 +138,8 @@ impl Emergency {
         identities.len()
     }
 
-    /// Notes that a member asks for keys. Answers whether it was turned away not long ago.
+    /// Records a registration attempt. Returns whether the same member was rejected within
+    /// `RETRY_WINDOW`.
     fn comes_back(&mut self, now: Instant, group_id: u32, identity: &MemberIdentity) -> bool {
         self.turned_away
             .retain(|_, at| now.saturating_duration_since(*at) < COMES_BACK);
@@ -138,7 +147,8 @@ impl Emergency {
         self.turned_away.insert(member, now).is_some()
     }
 
-    /// Notes who registered over an IKE SA. Answers which older one of the same member has to go.
+    /// Records a degraded registration over `ike_sa`. Returns an older IKE SA to delete if the
+    /// member now has too many.
     fn admit(
         &mut self,
         ike_sa: IkeSaHandle,
@@ -157,8 +167,11 @@ impl Emergency {
         newest_first.nth(IKE_SAS_PER_MEMBER)
     }
 
-    /// Takes Sender-IDs from the group's block. Without a block nobody is admitted, not even who wants none: only a key server
-    /// that had a quorum since its start knows the time, and so which keys have ended.
+    /// Takes Sender-IDs from the group's reserved block.
+    ///
+    /// Returns `None` if there is no block, even if no Sender-ID is requested. A block shows that
+    /// this key server has had a quorum since startup, so it knows the time and which keys have
+    /// expired.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, wanted: u32) -> Option<Vec<u32>> {
         let wanted = wanted.min(MAXIMUM_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
@@ -173,7 +186,7 @@ impl Emergency {
 }
 
 impl KeyServer {
-    /// Takes note of the role, which may be a new one.
+    /// Records the loss or return of the quorum after a role update.
     pub(super) fn watch_quorum(&mut self, now: Instant) {
         if self.role == Role::NoQuorum {
             self.emergency.since.get_or_insert(now);
@@ -187,7 +200,8 @@ impl KeyServer {
         }
     }
 
-    /// Tells the audit trail when the quorum has been gone for longer than a change of the primary takes.
+    /// Emits `QuorumLost` once the quorum has been unavailable for longer than a normal failover
+    /// takes.
     pub(super) fn notice_lost_quorum(&mut self, now: Instant) {
         if self.emergency.poll_timeout().is_some_and(|due| due <= now) {
             self.emergency.told = true;
@@ -195,7 +209,8 @@ impl KeyServer {
         }
     }
 
-    /// With a quorum: holds Sender-IDs of these groups ready, and has members register that did so without one.
+    /// Reserves Sender-IDs for `groups` and makes members with a degraded registration re-register.
+    /// Runs while there is a quorum.
     pub(super) fn prepare_for_lost_quorum(
         &mut self,
         now: Instant,
@@ -217,7 +232,8 @@ impl KeyServer {
         }
     }
 
-    /// Sender-IDs were set aside, for this key server or for another.
+    /// Stores the result of a Sender-ID reservation. Ignores reservations made by other key
+    /// servers.
     pub(super) fn take_set_aside(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
         if self.emergency.asked.get(&group_id) != Some(key) {
             return;
@@ -232,14 +248,16 @@ impl KeyServer {
             Outcome::SenderIdsSetAside { first, count } => {
                 (*first..first.saturating_add(*count), false)
             }
-            // What is left of the block before, if it is of this epoch, is all there will be.
+            // The reservation failed. Keep the rest of the previous block if it belongs to this
+            // epoch, and stop reserving.
             _ => (before.map_or(0..0, |block| block.left), true),
         };
         let block = Block { epoch, left, last };
         self.emergency.blocks.insert(group_id, block);
     }
 
-    /// Admits a member with what is committed, if the group's policy lets it.
+    /// Registers a member using only committed state, if the group's policy allows registration
+    /// without a quorum.
     pub(super) fn register_without_quorum(
         &mut self,
         now: Instant,
@@ -256,7 +274,8 @@ impl KeyServer {
         let group = self.state.group(group_id).ok_or(RefusalCause::Group)?;
         let since = self.emergency.since;
         let gone = since.is_some_and(|since| now.saturating_duration_since(since) >= PATIENCE);
-        // Whoever has what there is, and wants more, must ask another key server.
+        // A member that already has a degraded registration on this IKE SA is rejected. It must try
+        // another key server for a full registration.
         if !gone
             || !comes_back
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse
@@ -274,7 +293,8 @@ impl KeyServer {
         let until = now + longest_life(&grant);
         let group = group.policy.name.clone();
         self.registrations.pace.count(time, group_id, identity);
-        // A stale handle means that the member has given up. Its Sender-IDs are not granted again.
+        // The call fails on a stale handle, which means that the member abandoned the exchange. Its
+        // Sender-IDs are not reused.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             self.responder.keep_ike_sa(ike_sa, until);
             if let Some(oldest) = self.emergency.admit(ike_sa, group_id, identity) {
@@ -291,7 +311,7 @@ impl KeyServer {
     }
 }
 
-/// How many Sender-IDs should be set aside for a group now.
+/// Returns how many Sender-IDs to reserve for a group now, or `None` if no reservation is needed.
 fn lacks(group: &Group, block: Option<&Block>) -> Option<u32> {
     if group.rekey_sa.is_none() || group.policy.registration.without_quorum == WithoutQuorum::Refuse
     {
@@ -311,7 +331,7 @@ fn lacks(group: &Group, block: Option<&Block>) -> Option<u32> {
     (wanted >= FEWEST && !enough).then_some(wanted)
 }
 
-/// Whether a key of every security association of the policy can be used now.
+/// Returns whether every active security association has a usable key at `time`.
 fn has_current_keys(group: &Group, time: LogTime) -> bool {
     group
         .associations
@@ -320,7 +340,7 @@ fn has_current_keys(group: &Group, time: LogTime) -> bool {
         .all(|(_, _, chain)| chain.current(time).is_some())
 }
 
-/// How long the last key of a grant lives.
+/// Returns the longest lifetime among the traffic keys in `grant`.
 fn longest_life(grant: &Grant) -> Duration {
     let lives = grant.gsa.policies.iter().filter_map(|policy| match policy {
         SaPolicy::Data(data) => data.lifetime_seconds,

@@ -1,8 +1,9 @@
-//! What is proposed to the replicated log.
+//! Commands for the replicated Raft log.
 //!
-//! A command carries everything applying it needs: time, random keys and the final octets of messages are spent
-//! before it is proposed, so that every key server applies it to the same result. A command planned against one
-//! state says so in its [`Expectation`] and is refused ([`Outcome::Superseded`](crate::outcome::Outcome)) by another.
+//! A command carries everything needed to apply it. Timestamps, random keys and final message bytes
+//! are chosen before it is proposed, so that every key server computes the same result. A rekey
+//! records the state that it was planned against in its [`RekeyPrecondition`]. Any other state
+//! rejects it with [`Outcome::Superseded`](crate::outcome::Outcome).
 
 use std::net::SocketAddr;
 
@@ -18,10 +19,11 @@ use crate::state::membership::Member;
 use crate::state::rekey_sa::RekeySa;
 use crate::state::spi::{DataSpi, RekeySaSpi};
 
-/// First octet of an encoded command.
+/// Format version, stored in the first byte of an encoded command.
 const FORMAT: u8 = 6;
 
-/// Names a command. Proposing it again under the same name changes nothing and gives the same outcome.
+/// The idempotency key of a command. Proposing a command again with the same key changes nothing
+/// and returns the same outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommandKey(pub [u8; 16]);
 
@@ -31,28 +33,30 @@ pub struct Command {
     pub key: CommandKey,
     /// The proposer's estimate of replicated time.
     pub time: LogTime,
-    /// The proposer's wall clock, in milliseconds of UNIX time; for display and for restarts.
+    /// The proposer's wall clock in UNIX milliseconds. Used for display and to measure downtime
+    /// after a restart.
     pub unix_ms: u64,
-    /// Name of the key server that proposes.
+    /// Name of the key server that proposed the command.
     pub proposer: String,
     pub action: Action,
 }
 
 impl Command {
-    /// Returns whether it states a time. The tick by which a secondary confirms its state does not.
+    /// Returns whether the command has a timestamp. The tick that a secondary proposes to confirm
+    /// its state has no timestamp.
     pub fn has_time(&self) -> bool {
         self.time != LogTime::ZERO
     }
 
-    /// The octets to replicate. They contain keys.
+    /// Encodes the command for replication. The result contains secret keys.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let policy = self.action.policy();
         let gdoi = policy.and_then(|policy| policy.registration.gdoi.as_ref());
         crate::snapshot::encode_with(FORMAT, self, gdoi)
     }
 
-    /// Reads what [`Self::encode`] wrote.
-    /// Errors: [`CodecError`] when the format is of another version or the octets are damaged.
+    /// Decodes the output of [`Self::encode`]. Fails with [`CodecError`] if the format version
+    /// differs or the data is corrupt.
     pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
         let (mut command, rest) = crate::snapshot::decode_first::<Self>(FORMAT, octets)?;
         match command.action.policy_mut() {
@@ -63,21 +67,21 @@ impl Command {
     }
 }
 
-/// What a command does.
+/// The state change that a command performs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Action {
-    /// Only lets time pass, so that others learn it.
+    /// Only advances replicated time, so that the other key servers can synchronise their clocks.
     Tick,
-    /// Makes a group, or changes the policy of one that has no keys yet.
+    /// Creates a group, or updates the policy of a group that has no keys yet.
     PutGroup(Box<GroupPolicy>),
-    /// Forgets a group with all its keys.
+    /// Deletes a group and all its keys.
     DeleteGroup {
         group_id: u32,
     },
     /// Sets the key that signs rekeys.
     SetSigningKey(SetSigningKey),
     Register(Box<Register>),
-    /// Forgets members: they left, or do not answer. No key changes now.
+    /// Removes members that left or stopped responding. Does not change any key.
     RemoveMembers {
         group_id: u32,
         registration_ids: Vec<u64>,
@@ -87,17 +91,18 @@ pub enum Action {
         group_id: u32,
         identity: MemberIdentity,
     },
-    /// Changes keys, and with them policy or membership.
+    /// Changes a group's keys, and optionally its policy or membership.
     Rekey(Box<Rekey>),
-    /// Delivery of a rekey is over.
+    /// Marks the delivery of a rekey as finished.
     Delivered {
         group_id: u32,
-        /// Which rekey, by its number in the group.
+        /// Per-group sequence number of the rekey.
         number: u64,
-        /// Members that should have acknowledged and did not.
+        /// Registration IDs of the members that failed to acknowledge the rekey.
         silent: Vec<u64>,
     },
-    /// Sets Sender-IDs aside for the key server that proposes it, which may have to register members without a quorum.
+    /// Reserves Sender-IDs for the proposing key server, so that it can register members without a
+    /// quorum.
     SetSenderIdsAside {
         group_id: u32,
         count: u32,
@@ -105,7 +110,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// The policy in it. What that says about GDOI has a place of its own in the octets of a command.
+    /// Returns the group policy in this action, if any. The policy's GDOI settings are encoded
+    /// separately, as an extension after the command.
     fn policy(&self) -> Option<&GroupPolicy> {
         match self {
             Self::PutGroup(policy) => Some(policy),
@@ -122,7 +128,7 @@ impl Action {
         }
     }
 
-    /// Number of the group that it is about.
+    /// Returns the ID of the group that the action applies to.
     pub fn group_id(&self) -> Option<u32> {
         Some(match self {
             Self::Tick => return None,
@@ -139,70 +145,72 @@ impl Action {
     }
 }
 
-/// Content of [`Action::SetSigningKey`].
+/// Parameters of [`Action::SetSigningKey`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SetSigningKey {
     pub group_id: u32,
     pub label: String,
-    /// Algorithm it signs with.
+    /// Signature algorithm of the key.
     pub algorithm: SignatureAlgorithm,
-    /// PKCS#8 DER.
+    /// The private key as PKCS#8 DER.
     pub private_key: SecretBytes,
-    /// DER SubjectPublicKeyInfo of the public half.
+    /// The public key as a DER SubjectPublicKeyInfo.
     pub public_key: Vec<u8>,
-    /// Whether a different key may be replaced.
+    /// Whether to replace a different key that has the same label.
     pub overwrite: bool,
 }
 
-/// Content of [`Action::Register`].
+/// Parameters of [`Action::Register`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Register {
     pub group_id: u32,
     pub identity: MemberIdentity,
-    /// What else its certificate says: its other names, and until when it is valid.
+    /// The other names in the member's certificate, plus markers such as the certificate's expiry
+    /// time.
     pub other_names: Vec<MemberIdentity>,
-    /// Sender-IDs wanted; 0 for a member that only receives.
+    /// Number of Sender-IDs requested. Zero for a receive-only member.
     pub sender_ids: u32,
-    /// The key server's address and port the member spoke to.
+    /// The key server address and port that the member contacted.
     pub local: SocketAddr,
     /// The member's address and port.
     pub remote: SocketAddr,
     /// Whether the member acknowledges rekeys.
     pub acknowledges: bool,
     pub acknowledgement_key: SecretBytes,
-    /// Whether the member can take IKE fragments (RFC 7383).
+    /// Whether the member supports IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// Traffic keys of which it has sealed nearly as much as the policy allows.
+    /// SPIs of the traffic keys for which the member has almost reached the policy's volume limit.
     pub used_traffic_keys: Vec<DataSpi>,
-    /// Octets to make the keys of its path in the key tree from.
+    /// Random bytes for generating the keys on the member's path in the key tree.
     pub tree_entropy: SecretBytes,
-    /// Name of the key server that answers the member.
+    /// Name of the key server that handles the registration.
     pub key_server: String,
 }
 
-/// Why keys changed. A stable word in status, metrics and audit.
+/// The reason for a rekey. The names are stable, because they appear in status, metrics and the
+/// audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RekeyReason {
     /// The group gets its first keys; nothing is sent.
     Established,
-    /// A traffic key follows another on schedule.
+    /// A scheduled traffic key rotation.
     TrafficKey,
-    /// A traffic key follows another before its time, because a member sealed nearly as much with it as is allowed.
+    /// An early traffic key rotation, because a member has almost reached the key's volume limit.
     TrafficKeyVolume,
     /// The key encryption key is replaced.
     KeyEncryptionKey,
     Policy,
     /// The signing key changes.
     SigningKey,
-    /// An administrator asked for it.
+    /// An administrator requested the rekey.
     Triggered,
-    /// An administrator asked for it and for the removal of all old keys.
+    /// An administrator requested the rekey and the removal of all old keys.
     Replaced,
-    /// A member is evicted: the new key encryption key.
+    /// First step of an eviction: replaces the key encryption key.
     Eviction,
-    /// A member was evicted: the new traffic keys.
+    /// Second step of an eviction: replaces the traffic keys.
     EvictionTrafficKeys,
-    /// A new epoch: everybody has to register again.
+    /// A new epoch starts, and all members must re-register.
     Epoch,
 }
 
@@ -229,72 +237,74 @@ impl RekeyReason {
 pub struct Expectation {
     /// Generation of the group.
     pub generation: u64,
-    /// SPIs allocated so far by all groups together.
+    /// Number of SPIs allocated so far across all groups.
     pub spis_allocated: u64,
     /// Next Key ID of the key tree, when the rekey changes the tree or wraps keys with it.
     pub next_key_id: Option<u32>,
 }
 
-/// Content of [`Action::Rekey`].
+/// Parameters of [`Action::Rekey`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rekey {
     pub group_id: u32,
-    /// The state it was planned against.
+    /// The state that the rekey was planned against.
     pub expected: Expectation,
     pub reason: RekeyReason,
-    /// The policy that comes into force with it.
+    /// The new policy that takes effect with this rekey, if any.
     pub policy: Option<Box<GroupPolicy>>,
-    /// Security associations that begin with it; the others of the policy go on.
+    /// Security associations that this rekey creates. The policy's other SAs continue to exist.
     pub new_associations: Vec<NewAssociation>,
     /// The Rekey SA that replaces the current one.
     pub rekey_sa: Option<NewRekeySa>,
     pub traffic_keys: Vec<NewTrafficKey>,
-    /// Staged traffic keys that become current at another time.
+    /// Staged traffic keys whose activation time changes.
     pub rescheduled: Vec<Rescheduled>,
-    /// Traffic keys that end early, and when.
+    /// Traffic keys that are deleted early, with their deletion times.
     pub retired: Vec<(DataSpi, LogTime)>,
-    /// Whether the stored next signing key signs from here on. This message is still signed by the old one.
+    /// Whether the next signing key becomes the active signing key. This rekey's message is still
+    /// signed with the old key.
     pub adopts_signing_key: bool,
-    /// The message for the members; `None` while there are no keys to send one under.
+    /// The message for the members, or `None` if the group has no Rekey SA to protect it yet.
     pub message: Option<RekeyDatagrams>,
 }
 
 impl Rekey {
-    /// Registrations that it excludes.
+    /// Returns the registrations that this rekey excludes.
     pub(crate) fn excluded(&self) -> impl Iterator<Item = &Excluded> {
         self.rekey_sa.iter().flat_map(|sa| &sa.excluded)
     }
 
-    /// Whether the traffic key of `spi` begins with it.
+    /// Returns whether this rekey creates the traffic key with `spi`.
     pub(crate) fn brings(&self, spi: DataSpi) -> bool {
         self.traffic_keys.iter().any(|key| key.spi == spi)
     }
 }
 
-/// A security association that begins.
+/// A security association created by a rekey.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewAssociation {
     pub number: u16,
-    /// Its name in the policy.
+    /// Name of the security association in the policy.
     pub name: String,
 }
 
-/// A Rekey SA that begins.
+/// A Rekey SA created by a rekey.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewRekeySa {
     pub spi: RekeySaSpi,
-    /// GSK_e ‖ GSK_w, and perhaps KEKs of GDOI; see [`crate::keying_material`].
+    /// GSK_e ‖ GSK_w, optionally followed by the GDOI KEKs. See [`crate::keying_material`].
     pub keying_material: SecretBytes,
-    /// When it must have been replaced.
+    /// Expiry time, by which the Rekey SA must be replaced.
     pub ends: LogTime,
-    /// Registrations that are excluded: the one that is evicted, then others, which may register again.
+    /// The excluded registrations. The first entry is evicted, and the remaining members may
+    /// register again.
     pub excluded: Vec<Excluded>,
-    /// Change of the key tree that goes with the exclusion.
+    /// The key tree change that enforces the exclusion.
     pub tree: Option<TreeUpdate>,
 }
 
 impl NewRekeySa {
-    /// The Rekey SA when it begins at `time`.
+    /// Returns the Rekey SA's initial state, with `time` as its start time.
     pub(crate) fn begun(&self, time: LogTime) -> RekeySa {
         RekeySa {
             spi: self.spi,
@@ -306,13 +316,14 @@ impl NewRekeySa {
     }
 }
 
-/// A registration that is excluded. It is told once, so that an honest member stops at once.
+/// A member that a rekey excludes. The member is sent the rekey once, so that it stops immediately
+/// if it is well-behaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Excluded {
     pub registration_id: u64,
-    /// The key server's address and port it registered at.
+    /// The key server address and port that the member registered at.
     pub local: SocketAddr,
-    /// Where it was reached.
+    /// The member's last known address.
     pub remote: SocketAddr,
 }
 
@@ -326,51 +337,51 @@ impl From<&Member> for Excluded {
     }
 }
 
-/// A traffic encryption key that begins.
+/// A traffic encryption key created by a rekey.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewTrafficKey {
-    /// Number of its security association.
+    /// Number of the security association that the key belongs to.
     pub association: u16,
-    /// 4 or 6.
+    /// IP version: 4 or 6.
     pub family: u8,
     pub spi: DataSpi,
     pub keying_material: SecretBytes,
-    /// When senders start to use it.
+    /// The time at which senders start to use the key.
     pub activates: LogTime,
-    /// When it must not be used any more.
+    /// The time at which the key expires.
     pub ends: LogTime,
 }
 
-/// A staged key that becomes current at another time.
+/// New activation and expiry times for a staged traffic key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rescheduled {
     pub spi: DataSpi,
-    /// When senders start to use it.
+    /// The time at which senders start to use the key.
     pub activates: LogTime,
-    /// When it must not be used any more.
+    /// The time at which the key expires.
     pub ends: LogTime,
 }
 
-/// The final datagrams of a rekey: a GSA_REKEY, and in a group that admits members that speak GDOI a GROUPKEY-PUSH.
+/// The final datagrams of a rekey: a GSA_REKEY, plus a GROUPKEY-PUSH if the group enables GDOI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RekeyDatagrams {
-    /// The Rekey SA they are sent over.
+    /// SPI of the Rekey SA that protects the datagrams.
     pub spi: RekeySaSpi,
-    /// Their Message ID. The number of a GROUPKEY-PUSH is one more. The datagrams of a reset carry
-    /// [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
+    /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH sequence number is one higher. The datagrams
+    /// of a key reset carry [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
     pub message_id: u32,
     /// The datagrams, without non-ESP marker.
     pub datagrams: Vec<Vec<u8>>,
 }
 
 impl RekeyDatagrams {
-    /// Those for members that speak GDOI, or those for the others.
+    /// Returns the GDOI datagrams if `gdoi` is set, and the G-IKEv2 datagrams otherwise.
     pub fn of(&self, gdoi: bool) -> impl Iterator<Item = &Vec<u8>> {
         let datagrams = self.datagrams.iter();
         datagrams.filter(move |datagram| gdoi::wire::is_message(datagram) == gdoi)
     }
 
-    /// Whether there are fragments of one message (RFC 9838 §2.4.1.2).
+    /// Returns whether the GSA_REKEY is split into IKE fragments (RFC 9838 §2.4.1.2).
     pub fn is_cut(&self) -> bool {
         self.of(false).nth(1).is_some()
     }

@@ -1,4 +1,4 @@
-//! One group in replicated state, and how commands change its policy and signing key.
+//! The replicated state of one group, and the updates to its policy and signing key.
 
 mod registration;
 mod rekeying;
@@ -21,18 +21,19 @@ use crate::state::command::{RekeyReason, SetSigningKey};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Group {
-    /// The policy in force.
+    /// The active policy.
     pub policy: GroupPolicy,
-    /// Raised with every change of the policy.
+    /// Incremented on every policy change.
     pub policy_revision: u64,
-    /// Raised when everybody has to register again.
+    /// Incremented whenever all members must re-register.
     pub epoch: u64,
-    /// Raised with every change of keys, policy or signing key.
+    /// Incremented on every change to the keys, the policy or the signing key.
     pub generation: u64,
     pub signing_key: Option<SigningKey>,
-    /// Will sign rekeys once the members know it.
+    /// The key that will sign rekeys once the members have received it.
     pub next_signing_key: Option<SigningKey>,
-    /// Who knows the next signing key; `None` until a rekey tells of it.
+    /// Progress of announcing the next signing key to members. `None` until a rekey has carried
+    /// that key.
     pub announcement: Option<Announcement>,
     /// The Rekey SA; `None` until the group has keys.
     pub rekey_sa: Option<RekeySa>,
@@ -40,24 +41,26 @@ pub struct Group {
     pub associations: Associations,
     pub tree: GroupTree,
     pub members: Membership,
-    /// Sender-IDs of this epoch.
+    /// The Sender-ID allocator for the current epoch.
     pub sender_ids: SenderIds,
     pub sent: SentRekeys,
-    /// A member was evicted and the new traffic keys have not been sent yet.
+    /// Whether a member was evicted and the new traffic keys have not been sent yet.
     pub eviction_pending: bool,
-    /// A registration found no Sender-ID left.
+    /// Whether a new epoch is needed because a registration found the Sender-IDs exhausted.
     pub epoch_wanted: bool,
-    /// A registration found no leaf left, and there are leaves of members that are gone.
+    /// Whether a KEK rekey must free the key tree leaves of departed members, because a
+    /// registration found the tree full.
     pub exclusion_wanted: bool,
-    /// Pseudotime is zero here; `None` before the first member.
+    /// The replicated time at which the group's pseudotime is zero. `None` until the first member
+    /// registers.
     pub pseudotime_origin: Option<LogTime>,
     pub rekeys: BTreeMap<RekeyReason, u64>,
 }
 
-/// What a change needs to know from outside the group.
+/// Values from outside the group that are needed to apply a command to it.
 pub(super) struct Moment {
     pub(super) time: LogTime,
-    /// When the command was proposed, as its proposer counted.
+    /// The command's timestamp, according to its proposer's clock.
     pub(super) proposed: LogTime,
     pub(super) unix_ms: u64,
     pub(super) next_registration_id: u64,
@@ -87,24 +90,26 @@ impl Group {
         }
     }
 
-    /// Group pseudotime in milliseconds at `time`.
+    /// Returns the group's pseudotime at `time`, in milliseconds.
     pub fn pseudotime_ms(&self, time: LogTime) -> u64 {
         self.pseudotime_origin
             .map_or(0, |origin| time.millis_since(origin))
     }
 
-    /// Public half of the key that members are told of before it signs. One of another algorithm comes with a new epoch.
+    /// Returns the next signing key's public key, to announce to members before it is used. Returns
+    /// `None` if the algorithm changes, because that requires a new epoch instead.
     pub fn announced_signing_key(&self) -> Option<&[u8]> {
         let (own, next) = (self.signing_key.as_ref()?, self.next_signing_key.as_ref()?);
         (own.algorithm == next.algorithm).then_some(next.public_key.as_slice())
     }
 
-    /// Returns whether an administrator's change can start now: the group has keys, and no eviction is unfinished.
+    /// Returns whether an administrator's change can start now: the group has keys, and no eviction
+    /// is unfinished.
     pub fn accepts_changes(&self) -> bool {
         self.rekey_sa.is_some() && !self.eviction_pending
     }
 
-    /// Members of this epoch.
+    /// Returns the members that registered in the current epoch.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members
             .iter()
@@ -114,7 +119,8 @@ impl Group {
     /// Sets the policy of a group without keys.
     pub(super) fn put_policy(&mut self, policy: &GroupPolicy) -> Outcome {
         if self.rekey_sa.is_some() {
-            // The proposer saw a group without keys; now a rekey has to carry the policy to the members.
+            // The group got its keys after this command was proposed. A policy change now needs a
+            // rekey to reach the members.
             return if self.policy == *policy {
                 Outcome::Done
             } else {
@@ -129,11 +135,13 @@ impl Group {
         Outcome::Done
     }
 
-    /// Sets the key of a group without keys; otherwise stores it until a rekey tells the members.
+    /// Sets the signing key directly if the group has no keys yet. Otherwise stores it as the next
+    /// signing key, for a rekey to announce.
     pub(super) fn set_signing_key(&mut self, change: &SetSigningKey) -> Outcome {
         if let Some(own) = &self.signing_key {
             if own.label == change.label && own.public_key == change.public_key {
-                // The present one is wanted: another one that was to follow never signs.
+                // The requested key is already active, so cancel any pending rotation to another
+                // key.
                 if self.next_signing_key.take().is_some() {
                     self.announcement = None;
                     self.generation += 1;
@@ -165,7 +173,7 @@ impl Group {
         Outcome::Done
     }
 
-    /// Forgets keys that are gone. Answers when the next one is.
+    /// Removes expired traffic keys and returns the next expiry time.
     pub(super) fn prune(&mut self, time: LogTime) -> LogTime {
         self.associations.prune(time);
         let ends = self.associations.keys().map(TrafficKey::gone);

@@ -1,4 +1,5 @@
-//! Outcomes of recent commands: a command proposed twice is done once.
+//! Caches the outcomes of recent commands, so that a command that is proposed twice is applied only
+//! once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +9,7 @@ use crate::log_time::LogTime;
 use crate::outcome::Outcome;
 use crate::state::command::CommandKey;
 
-/// How long outcomes are remembered. Longer than anybody proposes a command again.
+/// How long outcomes are cached. Longer than any key server retries a proposal.
 pub const REMEMBERED_MS: u64 = 600_000;
 
 /// Outcomes of recent commands.
@@ -19,7 +20,7 @@ pub struct RecentOutcomes {
 }
 
 impl RecentOutcomes {
-    /// The outcome of a command that was applied before.
+    /// Returns the cached outcome of a command that was already applied.
     pub fn get(&self, key: &CommandKey) -> Option<&Outcome> {
         self.outcomes.get(key)
     }

@@ -1,6 +1,7 @@
-//! The logical key hierarchy of a group as replicated state (RFC 9838 §3.2).
+//! The logical key hierarchy (LKH) of a group as replicated state (RFC 9838 §3.2).
 //!
-//! The tree itself is the protocol library's; here it becomes part of commands and snapshots.
+//! The `gikev2` crate implements the tree. This module makes it serialisable for commands and
+//! snapshots.
 
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{
@@ -10,10 +11,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::secret::SecretBytes;
 
-/// Octets of randomness that any registration can need: a key for each level.
+/// Maximum number of random bytes that a registration needs: one key per tree level.
 pub const JOIN_ENTROPY_OCTETS: usize = DEPTH as usize * KEY_LENGTH;
 
-/// A node of the tree in octets.
+/// The serialisable form of a key tree node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct StoredNode {
     level: u8,
@@ -45,7 +46,7 @@ impl StoredNode {
     }
 }
 
-/// A change of the tree in octets.
+/// The serialisable form of a key tree change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TreeUpdate {
     planned_from: u32,
@@ -55,7 +56,7 @@ pub struct TreeUpdate {
 }
 
 impl TreeUpdate {
-    /// Leaves the change takes away.
+    /// Returns the leaves that the update removes.
     pub fn removed_leaves(&self) -> impl Iterator<Item = u32> + '_ {
         self.removed
             .iter()
@@ -63,7 +64,7 @@ impl TreeUpdate {
             .map(|(_, index)| *index)
     }
 
-    /// The change for the protocol library's tree.
+    /// Converts the update to the `gikev2` type.
     pub(crate) fn to_change(&self) -> TreeChange {
         TreeChange {
             planned_from: self.planned_from,
@@ -96,7 +97,8 @@ impl From<&TreeChange> for TreeUpdate {
 #[derive(Default)]
 pub struct GroupTree {
     tree: KeyTree,
-    /// Every leaf below this one is in use. Only saves looking; the lowest free leaf is the same whatever it is.
+    /// All leaves below this index are in use. This only speeds up the search for the lowest free
+    /// leaf and does not affect its result.
     used_below: u32,
 }
 
@@ -105,8 +107,8 @@ impl GroupTree {
         &self.tree
     }
 
-    /// A second tree of the same content, to plan on.
-    /// Errors: none in practice: what was exported can be imported.
+    /// Returns a copy of the tree for planning. Does not fail in practice, because an exported tree
+    /// can always be imported.
     pub fn duplicate(&self) -> Result<KeyTree, KeyTreeError> {
         let nodes = self.tree.export().map(|(position, key_id, key)| TreeNode {
             position,
@@ -116,7 +118,8 @@ impl GroupTree {
         KeyTree::import(nodes, self.tree.next_key_id())
     }
 
-    /// Puts a member on a free leaf with keys made from `entropy`; the leaf, or `None` when the tree is full.
+    /// Assigns a free leaf to a member, with keys taken from `entropy`. Returns the leaf, or `None`
+    /// if the tree is full.
     pub(crate) fn join(&mut self, entropy: &SecretBytes) -> Option<u32> {
         let leaf = (self.used_below..LEAVES).find(|leaf| !self.tree.contains(*leaf))?;
         self.used_below = leaf;
@@ -128,7 +131,8 @@ impl GroupTree {
         Some(leaf)
     }
 
-    /// Gives the member on `leaf` a new leaf key made from `entropy`. Its inner keys stay: it knew them before.
+    /// Gives the member on `leaf` a new leaf key taken from `entropy`. The inner keys on its path
+    /// are kept, because the member already knows them.
     pub(crate) fn rejoin(&mut self, leaf: u32, entropy: &SecretBytes) -> Option<()> {
         let position = Position::leaf(leaf);
         if !self.tree.contains(leaf) {
@@ -150,7 +154,7 @@ impl GroupTree {
         self.tree.apply(&change).ok()
     }
 
-    /// Carries out a planned change.
+    /// Applies a planned update to the tree.
     pub(crate) fn apply(&mut self, update: &TreeUpdate) -> Result<(), KeyTreeError> {
         self.tree.apply(&update.to_change())?;
         self.used_below = update.removed_leaves().fold(self.used_below, u32::min);
@@ -212,7 +216,8 @@ impl<'de> Deserialize<'de> for GroupTree {
     }
 }
 
-/// Randomness that came with a command. It has as many octets as a registration can need at most.
+/// An entropy source that reads the random bytes carried in a command. It holds enough bytes for
+/// any registration.
 struct Supplied<'a>(&'a [u8]);
 
 impl<'a> Supplied<'a> {

@@ -11,48 +11,51 @@ use crate::secret::SecretBytes;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its registration ID, unique among all groups and never reused.
+    /// The registration ID, which is unique across all groups and never reused.
     pub registration_id: u64,
     pub identity: MemberIdentity,
-    /// What else its certificate says: its other names, and until when it is valid. Also whether it speaks GDOI.
+    /// The other names in the member's certificate, plus markers for the certificate's expiry time
+    /// and for GDOI use.
     pub other_names: Vec<MemberIdentity>,
-    /// Its leaf in the key tree.
+    /// Index of the member's leaf in the key tree.
     pub leaf: u32,
-    /// The epoch it registered in; a member of an earlier epoch has to register again.
+    /// The epoch in which the member registered. A member of an earlier epoch must re-register.
     pub epoch: u64,
-    /// The key server's address and port it registered at.
+    /// The key server address and port that the member registered at.
     pub local: SocketAddr,
-    /// Where its rekeys are sent.
+    /// The address to which the member's unicast rekeys are sent.
     pub remote: SocketAddr,
-    /// Whether it acknowledges rekeys.
+    /// Whether the member acknowledges rekeys.
     pub acknowledges: bool,
     pub acknowledgement_key: SecretBytes,
-    /// Whether it negotiated IKE fragmentation (RFC 7383).
+    /// Whether the member negotiated IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
-    /// Its Sender-IDs; empty when it only receives.
+    /// The member's Sender-IDs. Empty for a receive-only member.
     pub sender_ids: Vec<u32>,
     pub registered_at: LogTime,
-    /// The same in milliseconds of UNIX time, for display.
+    /// The registration time in UNIX milliseconds, for display.
     pub registered_unix_ms: u64,
-    /// Name of the key server it registered with.
+    /// Name of the key server that the member registered with.
     pub key_server: String,
-    /// Rekeys in a row it did not acknowledge.
+    /// Number of consecutive rekeys that the member did not acknowledge.
     pub missed_rekeys: u32,
 }
 
 impl Member {
-    /// When its certificate ends, in milliseconds of UNIX time; `None` for one that has none, and for one that a key server of
-    /// an earlier release registered.
+    /// Returns the expiry time of the member's certificate in UNIX milliseconds. Returns `None` if
+    /// the member has no certificate or was registered by an earlier key server release.
     pub fn until_ms(&self) -> Option<u64> {
         self.other_names.iter().find_map(MemberIdentity::until_ms)
     }
 
-    /// Whether it speaks GDOI (RFC 6407), and so gets other rekeys.
+    /// Returns whether the member registered over GDOI (RFC 6407) and therefore receives
+    /// GROUPKEY-PUSH rekeys.
     pub fn speaks_gdoi(&self) -> bool {
         self.other_names.iter().any(MemberIdentity::is_gdoi)
     }
 
-    /// Whether it may know the KEK of GDOI, from which the key tree shuts nobody out.
+    /// Returns whether the member may know the GDOI KEK. The key tree cannot revoke access to that
+    /// KEK.
     pub fn may_know_gdoi_kek(&self) -> bool {
         self.speaks_gdoi() || (self.other_names).contains(&MemberIdentity::able_to_speak_gdoi())
     }
@@ -63,21 +66,22 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<u64, Member>,
     by_identity: BTreeMap<MemberIdentity, u64>,
-    /// Leaves whose members are gone but know keys that are still in use; freed by the next exclusion.
+    /// Key tree leaves of departed members, which know keys that are still in use. The next
+    /// exclusion rekey frees these leaves.
     departed: BTreeSet<u32>,
-    /// Identities that were evicted and may not come back.
+    /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,
-    /// Kept beside the members so that no rekey has to look at each of them.
+    /// Aggregates over `members`, so that a rekey does not have to scan all members.
     tally: Tally,
 }
 
-/// What rekeys ask about all members together.
+/// Aggregate data about a group's members, used when rekeying.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Tally {
     by_epoch: BTreeMap<u64, u32>,
-    /// Members that cannot take IKE fragments.
+    /// Number of members that do not support IKE fragmentation.
     without_fragmentation: u32,
-    /// Members that missed rekeys.
+    /// Registration IDs of the members that missed their latest rekey.
     missing: BTreeSet<u64>,
 }
 
@@ -108,22 +112,22 @@ impl Tally {
 }
 
 impl Membership {
-    /// All members, by registration ID.
+    /// Iterates over all members in registration ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
-    /// How many registered in an epoch.
+    /// Returns the number of members that registered in `epoch`.
     pub fn of_epoch(&self, epoch: u64) -> u32 {
         self.tally.by_epoch.get(&epoch).copied().unwrap_or(0)
     }
 
-    /// Whether all can take IKE fragments.
+    /// Returns whether all members support IKE fragmentation.
     pub fn all_take_fragments(&self) -> bool {
         self.tally.without_fragmentation == 0
     }
 
-    /// Members that did not acknowledge the last rekey they should have, and perhaps others before it.
+    /// Returns the members that failed to acknowledge at least their latest rekey.
     pub fn missing(&self) -> impl Iterator<Item = &Member> {
         self.tally.missing.iter().filter_map(|id| self.get(*id))
     }
@@ -144,7 +148,8 @@ impl Membership {
         self.members.get(self.by_identity.get(identity)?)
     }
 
-    /// Registrations by another name of a certificate that has this one, too.
+    /// Returns the members that registered under another name with a certificate that also contains
+    /// `identity`.
     pub fn also_called<'a>(
         &'a self,
         identity: &'a MemberIdentity,
@@ -153,14 +158,15 @@ impl Membership {
             .filter(|member| member.other_names.contains(identity))
     }
 
-    /// The member an administrator means: an identity with or without kind, or a registration ID in hexadecimal.
+    /// Finds a member by a name from an admin request: an identity, with or without its kind
+    /// prefix, or a hexadecimal registration ID.
     pub fn named(&self, name: &str) -> Option<&Member> {
         self.iter().find(|member| {
             member.identity.is_named(name) || format!("{:016x}", member.registration_id) == name
         })
     }
 
-    /// Leaves of members that are gone.
+    /// Returns the key tree leaves of departed members that have not been freed yet.
     pub fn departed(&self) -> &BTreeSet<u32> {
         &self.departed
     }
@@ -176,14 +182,15 @@ impl Membership {
         self.members.insert(member.registration_id, member);
     }
 
-    /// Takes a member out; its leaf stays marked until its keys are replaced.
+    /// Removes a member and marks its key tree leaf as departed until the leaf's keys are replaced.
     pub(super) fn depart(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.take(registration_id)?;
         self.departed.insert(member.leaf);
         Some(member)
     }
 
-    /// Takes a member out whose leaf goes on with another registration.
+    /// Removes a member without marking its key tree leaf as departed, for example because a new
+    /// registration takes over the leaf.
     pub(super) fn take(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.members.remove(&registration_id)?;
         self.tally.leave(&member);
@@ -193,7 +200,7 @@ impl Membership {
         Some(member)
     }
 
-    /// Takes a member out for good.
+    /// Removes a member and bars its identity from registering again.
     pub(super) fn evict(&mut self, registration_id: u64) {
         if let Some(member) = self.take(registration_id) {
             self.evicted.insert(member.identity);
@@ -204,19 +211,20 @@ impl Membership {
         self.evicted.remove(identity);
     }
 
-    /// The keys these leaves knew are replaced.
+    /// Removes `leaves` from the departed set after the keys on their paths were replaced.
     pub(super) fn freed(&mut self, leaves: impl Iterator<Item = u32>) {
         for leaf in leaves {
             self.departed.remove(&leaf);
         }
     }
 
-    /// A new tree: leaves of the old one mean nothing.
+    /// Clears the departed leaves, for use when the key tree is replaced.
     pub(super) fn forget_departed(&mut self) {
         self.departed.clear();
     }
 
-    /// Of the members that `told` says were to acknowledge a rekey, the `silent` ones did not.
+    /// Updates the missed-rekey counters after a delivery. `is_recipient` selects the members that
+    /// were sent the rekey, and `unacknowledged` lists the members that did not acknowledge it.
     pub(super) fn acknowledged(&mut self, silent: &[u64], told: impl Fn(&Member) -> bool) {
         let silent: BTreeSet<u64> = silent.iter().copied().collect();
         let answered = self.tally.missing.difference(&silent);

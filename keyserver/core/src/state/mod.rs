@@ -1,6 +1,8 @@
-//! Replicated state: what the committed commands made. The same on every key server, bit for bit.
+//! The replicated state machine. Applying the committed commands yields a bit-identical state on
+//! every key server.
 //!
-//! [`State::apply`] is the only way to change it. It reads no clock and draws no randomness; every map is ordered.
+//! [`State::apply`] is the only way to change the state. It reads no clock and uses no randomness,
+//! and all maps are ordered.
 
 pub mod command;
 pub mod group;
@@ -27,14 +29,14 @@ use crate::log_time::LogTime;
 use crate::outcome::{Outcome, Refused};
 use crate::state::command::{Action, Command, CommandKey, Rekey};
 
-/// First octet of an encoded state.
+/// Format version, stored in the first byte of a snapshot.
 const FORMAT: u8 = 6;
 
-/// Longest step a command may move replicated time forward, in milliseconds: 30 days. A longer silence only makes
-/// time late, never early.
+/// Maximum amount by which one command advances replicated time: 30 days, in milliseconds. After a
+/// longer outage, replicated time lags behind but never runs ahead.
 const MAXIMUM_STEP_MS: u64 = 30 * 86_400_000;
 
-/// Replicated state of a group of cooperative key servers.
+/// The replicated state of a key server cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
     groups: BTreeMap<u32, Group>,
@@ -47,8 +49,8 @@ pub struct State {
     first_end: FirstEnd,
 }
 
-/// When the first key of all groups is gone; `None` until that is looked up. It follows from the groups, so it is no part of what
-/// two states may differ in.
+/// Cached earliest expiry time of any traffic key, or `None` if not computed yet. The value is
+/// derived from the groups, so state comparisons ignore it.
 #[derive(Clone, Copy, Debug, Default)]
 struct FirstEnd(Option<LogTime>);
 
@@ -59,22 +61,22 @@ impl PartialEq for FirstEnd {
 }
 
 impl State {
-    /// State before the first command.
+    /// Creates the empty initial state.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// All groups, by number.
+    /// Returns all groups, keyed by group ID.
     pub fn groups(&self) -> &BTreeMap<u32, Group> {
         &self.groups
     }
 
-    /// The group of a number.
+    /// Returns the group with the given ID.
     pub fn group(&self, group_id: u32) -> Option<&Group> {
         self.groups.get(&group_id)
     }
 
-    /// The group of a name, with its number.
+    /// Returns the ID and state of the group called `name`.
     pub fn group_named(&self, name: &str) -> Option<(u32, &Group)> {
         self.groups
             .iter()
@@ -82,27 +84,27 @@ impl State {
             .map(|(id, group)| (*id, group))
     }
 
-    /// Time of the last command.
+    /// Returns the replicated time as of the last applied command.
     pub fn time(&self) -> LogTime {
         self.time
     }
 
-    /// Wall clock of the proposer of the last command, in milliseconds of UNIX time.
+    /// Returns the wall clock of the last command's proposer, in UNIX milliseconds.
     pub fn unix_ms(&self) -> u64 {
         self.unix_ms
     }
 
-    /// The allocator of data SA SPIs.
+    /// Returns the allocator for data SA SPIs.
     pub fn spis(&self) -> &SpiAllocator {
         &self.spis
     }
 
-    /// The outcome of a command that was applied not long ago.
+    /// Returns the cached outcome of a recently applied command.
     pub fn outcome_of(&self, key: &CommandKey) -> Option<&Outcome> {
         self.recent.get(key)
     }
 
-    /// The octets of a snapshot. They contain keys.
+    /// Encodes the state as a snapshot. The result contains secret keys.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let policies = self.groups.iter().filter_map(|(group_id, group)| {
             let gdoi = group.policy.registration.gdoi?;
@@ -112,8 +114,8 @@ impl State {
         crate::snapshot::encode_with(FORMAT, self, Some(&gdoi).filter(|gdoi| !gdoi.is_empty()))
     }
 
-    /// Reads a snapshot.
-    /// Errors: [`CodecError`] when it is of another version or damaged.
+    /// Decodes a snapshot. Fails with [`CodecError`] if the format version differs or the data is
+    /// corrupt.
     pub fn decode(octets: &[u8]) -> Result<Self, CodecError> {
         let (mut state, rest) = crate::snapshot::decode_first::<Self>(FORMAT, octets)?;
         let gdoi: BTreeMap<u32, GdoiPolicy> = crate::snapshot::addition(rest)?.unwrap_or_default();
@@ -128,7 +130,8 @@ impl State {
         Ok(state)
     }
 
-    /// Applies a committed command. A command that was applied before gives its outcome again and changes nothing.
+    /// Applies a committed command. A duplicate command returns its original outcome and changes
+    /// nothing.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         if let Some(outcome) = self.recent.get(&command.key) {
             return outcome.clone();
@@ -155,7 +158,8 @@ impl State {
         outcome
     }
 
-    /// Forgets keys that are gone: those of the group that was `changed`, and of the others once there are any.
+    /// Removes expired traffic keys from the `changed` group, or from all groups once the cached
+    /// earliest expiry has passed.
     fn prune(&mut self, changed: Option<u32>) {
         let time = self.time;
         let known = self.first_end.0.filter(|end| *end > time);

@@ -6,18 +6,19 @@ use super::spi::RekeySaSpi;
 use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 
-/// Message ID at which a Rekey SA is replaced whatever its age: IDs never wrap.
+/// Message ID at which a Rekey SA is replaced regardless of its age, so that Message IDs never
+/// wrap.
 pub const LAST_MESSAGE_ID: u32 = 1 << 31;
 
 /// The Rekey SA of a group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RekeySa {
     pub spi: RekeySaSpi,
-    /// GSK_e ‖ GSK_w, and perhaps KEKs of GDOI; see [`crate::keying_material`].
+    /// GSK_e ‖ GSK_w, optionally followed by the GDOI KEKs. See [`crate::keying_material`].
     pub keying_material: SecretBytes,
     /// Message ID of the next rekey.
     pub next_message_id: u32,
     pub began: LogTime,
-    /// When it must have been replaced.
+    /// Expiry time, by which the Rekey SA must be replaced.
     pub ends: LogTime,
 }

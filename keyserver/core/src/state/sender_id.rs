@@ -1,42 +1,45 @@
-//! Sender-IDs of a group: never granted twice in an epoch (RFC 9838 §2.5).
+//! Sender-ID allocation. No Sender-ID is granted twice within a group's epoch (RFC 9838 §2.5).
 //!
-//! Registrations get them from the lowest on. Blocks for key servers that may lose the quorum are taken from the other
-//! end: whoever got one may grant it without asking, and nobody else ever does.
+//! Registrations receive Sender-IDs in ascending order from zero. Blocks for use without a quorum
+//! are reserved from the top of the range. Only the key server that reserved a block grants from
+//! it, and it needs no Raft commit to do so.
 
 use serde::{Deserialize, Serialize};
 
-/// Most Sender-IDs granted to one registration.
+/// Maximum number of Sender-IDs granted to one registration.
 pub const MAXIMUM_PER_REGISTRATION: u32 = 16;
 
-/// The part of an epoch that may be set aside, as a divisor: key servers that start again and again must not use an epoch
-/// up.
+/// All reservations together take at most the epoch's Sender-ID capacity divided by this value, so
+/// that crash-looping key servers cannot exhaust the epoch.
 const SET_ASIDE_PART: u64 = 4;
 
-/// The Sender-IDs of one epoch of a group.
+/// Allocates the Sender-IDs of one epoch of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderIds {
     next: u64,
-    /// How many are set aside, from the last one of the epoch down.
+    /// Number of Sender-IDs reserved at the top of the range.
     set_aside: u64,
 }
 
 impl SenderIds {
-    /// How many were granted to registrations in the log.
+    /// Returns the number of Sender-IDs granted to committed registrations.
     pub fn used(&self) -> u64 {
         self.next
     }
 
-    /// How many registrations in the log can get in all.
+    /// Returns the total number of Sender-IDs, used or not, that committed registrations can be
+    /// granted.
     pub fn available(&self, bits: u8) -> u64 {
         Self::capacity(bits).saturating_sub(self.set_aside)
     }
 
-    /// How many an epoch has with `bits` bits.
+    /// Returns the number of distinct Sender-IDs that are `bits` bits wide.
     pub const fn capacity(bits: u8) -> u64 {
         1 << bits
     }
 
-    /// Grants `wanted`, at most [`MAXIMUM_PER_REGISTRATION`]; `None` when the epoch has not enough left.
+    /// Allocates `requested` Sender-IDs, capped at [`MAX_SENDER_IDS_PER_REGISTRATION`]. Returns
+    /// `None` if too few remain in the epoch.
     pub(crate) fn grant(&mut self, wanted: u32, bits: u8) -> Option<Vec<u32>> {
         let count = u64::from(wanted.min(MAXIMUM_PER_REGISTRATION));
         let end = self
@@ -51,7 +54,8 @@ impl SenderIds {
         Some(granted)
     }
 
-    /// Sets `count` aside and answers the first of them; `None` when the epoch has not enough for that.
+    /// Reserves `count` consecutive Sender-IDs and returns the lowest. Returns `None` if too few
+    /// can be reserved in the epoch.
     pub(crate) fn set_aside(&mut self, count: u32, bits: u8) -> Option<u32> {
         let capacity = Self::capacity(bits);
         let set_aside = self

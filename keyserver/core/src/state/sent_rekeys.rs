@@ -8,42 +8,43 @@ use super::membership::Member;
 use crate::log_time::LogTime;
 use crate::state::command::{RekeyDatagrams, RekeyReason};
 
-/// Rekeys kept for delivery; an older one is given up.
+/// Maximum number of rekeys retained for delivery. Older rekeys are abandoned.
 const KEPT_REKEYS: usize = 4;
 
 /// A committed rekey with its final datagrams.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SentRekey {
-    /// Its number in the group, from 1.
+    /// Per-group sequence number of the rekey, starting at 1.
     pub number: u64,
-    /// Why it was made.
     pub reason: RekeyReason,
     pub message: RekeyDatagrams,
-    /// How they travel: the way that was in force before, for members learn of another one by this very message.
+    /// The transport that carries the datagrams. This is the transport from before the rekey,
+    /// because members only learn of a transport change from this message.
     pub transport: RekeyTransport,
-    /// When it was committed.
+    /// The replicated time at which the rekey was committed.
     pub committed: LogTime,
-    /// The same in milliseconds of UNIX time, for display.
+    /// The commit time in UNIX milliseconds, for display.
     pub committed_unix_ms: u64,
-    /// Members of this epoch are told …
+    /// The epoch whose members receive the rekey.
     pub epoch: u64,
-    /// … when their registration ID is lower than this: later ones registered with these keys.
+    /// Exclusive upper bound on the recipients' registration IDs. Later members already received
+    /// the new keys at registration.
     pub before_registration: u64,
-    /// Members that were to be told when it was committed.
+    /// Number of recipients at the time of the commit.
     pub addressed: u32,
-    /// Members that did not acknowledge, once delivery is over.
+    /// Number of members that did not acknowledge the rekey. Set when the delivery finishes.
     pub silent: u32,
-    /// Whether delivery is over.
+    /// Whether the delivery has finished.
     pub delivered: bool,
 }
 
 impl SentRekey {
-    /// Returns whether its GSA_REKEY may have this Message ID on the wire.
+    /// Returns whether this rekey's GSA_REKEY may carry `message_id` on the wire.
     pub fn has_message_id(&self, message_id: u32) -> bool {
         self.message.message_id == message_id || self.may_be_reset(message_id)
     }
 
-    /// Returns whether its GROUPKEY-PUSH may have this sequence number on the wire.
+    /// Returns whether this rekey's GROUPKEY-PUSH may carry `sequence` on the wire.
     pub fn has_gdoi_sequence(&self, sequence: u32) -> bool {
         self.message.message_id.checked_add(1) == Some(sequence) || self.may_be_reset(sequence)
     }
@@ -52,7 +53,7 @@ impl SentRekey {
         self.reason == RekeyReason::Epoch && number == RESET_MESSAGE_ID
     }
 
-    /// Whether `member` is to be told.
+    /// Returns whether `member` is a recipient of this rekey.
     pub fn addresses(&self, member: &Member) -> bool {
         member.epoch == self.epoch
             && member.registration_id < self.before_registration
@@ -60,7 +61,7 @@ impl SentRekey {
     }
 }
 
-/// The last rekeys of a group, oldest first.
+/// The most recent rekeys of a group, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SentRekeys {
     rekeys: Vec<SentRekey>,
@@ -68,7 +69,7 @@ pub struct SentRekeys {
 }
 
 impl SentRekeys {
-    /// Rekeys whose delivery is not over, oldest first.
+    /// Returns the rekeys whose delivery has not finished, oldest first.
     pub fn undelivered(&self) -> impl Iterator<Item = &SentRekey> {
         self.rekeys.iter().filter(|rekey| !rekey.delivered)
     }
@@ -81,7 +82,7 @@ impl SentRekeys {
         self.rekeys.iter().find(|rekey| rekey.number == number)
     }
 
-    /// The number the next one gets.
+    /// Returns the sequence number for the next rekey.
     pub(super) fn next_number(&self) -> u64 {
         self.numbered.saturating_add(1)
     }
@@ -94,7 +95,8 @@ impl SentRekeys {
         self.rekeys.drain(..excess);
     }
 
-    /// Ends the delivery of a rekey; the rekey, when it was still going on.
+    /// Marks a rekey as delivered and returns it. Returns `None` if the rekey is unknown or was
+    /// already delivered.
     pub(super) fn finish(&mut self, number: u64, silent: usize) -> Option<&SentRekey> {
         let rekey = self
             .rekeys
@@ -105,7 +107,7 @@ impl SentRekeys {
         Some(rekey)
     }
 
-    /// The last rekey stays for the status; of the others only what still has to be sent.
+    /// Drops delivered rekeys, except for the latest rekey, which the group status reports.
     pub(super) fn forget_delivered(&mut self) {
         let last = self.numbered;
         self.rekeys

@@ -15,33 +15,36 @@ use crate::secret::SecretBytes;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SigningKey {
     pub label: String,
-    /// Algorithm it signs with.
+    /// Signature algorithm of the key.
     pub algorithm: SignatureAlgorithm,
-    /// PKCS#8 DER.
+    /// The private key as PKCS#8 DER.
     pub private_key: SecretBytes,
-    /// DER SubjectPublicKeyInfo of the public half.
+    /// The public key as a DER SubjectPublicKeyInfo.
     pub public_key: Vec<u8>,
 }
 
-/// Which members know the key that is going to sign. Until all do, the present one goes on signing.
+/// Tracks which members have received the next signing key. The current key keeps signing until all
+/// members have the next key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Announcement {
-    /// Number of the first rekey that told of it. Every later one does, and every registration.
+    /// Number of the first rekey that carried the next signing key. All later rekeys and
+    /// registration responses carry the key too.
     pub first_rekey: u64,
-    /// When the last traffic key ends that is older than that rekey. Who takes part by then has had a rekey since, or
-    /// has registered.
+    /// Deadline of the announcement: the expiry of the last traffic key from before `first_rekey`.
+    /// Any member that is still active by then has received a newer rekey or has re-registered.
     pub until: LogTime,
-    /// Registrations that are not known to know it.
+    /// Registration IDs of the members that have not confirmed the next signing key.
     pub unaware: BTreeSet<u64>,
 }
 
 impl Announcement {
-    /// Whether no member is left that may not know the key.
+    /// Returns whether all remaining members are known to have the next signing key.
     pub fn is_known_to_all(&self, members: &Membership) -> bool {
         self.unaware.iter().all(|id| members.get(*id).is_none())
     }
 
-    /// The delivery of `rekey` is over: all it was sent to acknowledged it, but for the `silent`.
+    /// Records that all recipients of `rekey`, except the members in `unacknowledged`, now have the
+    /// next signing key.
     pub(super) fn delivered(&mut self, rekey: &SentRekey, silent: &[u64], members: &Membership) {
         if rekey.number < self.first_rekey {
             return;
@@ -54,7 +57,7 @@ impl Announcement {
     }
 }
 
-/// The words status shows for an algorithm.
+/// Returns the name of a signature algorithm as shown in the group status.
 pub const fn algorithm_name(algorithm: SignatureAlgorithm) -> &'static str {
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => "RSASSA-PSS 3072",
@@ -62,7 +65,7 @@ pub const fn algorithm_name(algorithm: SignatureAlgorithm) -> &'static str {
     }
 }
 
-/// `sha256:` and the hash of a SubjectPublicKeyInfo in hexadecimal.
+/// Returns the fingerprint of a SubjectPublicKeyInfo: `sha256:` followed by its hash in hex.
 pub fn fingerprint(public_key: &[u8]) -> String {
     format!("sha256:{}", hex::encode(sha256(&[public_key])))
 }

@@ -1,4 +1,5 @@
-//! SPIs: allocated from one counter for all groups, so that none is ever used twice.
+//! SPI types and allocation. Data SA SPIs come from one counter that all groups share, so no SPI is
+//! ever reused.
 
 use std::fmt;
 
@@ -32,7 +33,8 @@ impl fmt::Display for DataSpi {
 pub struct RekeySaSpi(pub [u8; 16]);
 
 impl RekeySaSpi {
-    /// Draws an SPI whose halves are both non-zero, so that it never looks like a first IKE_SA_INIT request.
+    /// Generates a random SPI. Both halves are non-zero, so that a rekey is never mistaken for an
+    /// initial IKE_SA_INIT request.
     pub fn random(entropy: &mut dyn gikev2::Entropy) -> Self {
         let mut octets = [0; 16];
         entropy.fill(&mut octets);
@@ -41,7 +43,7 @@ impl RekeySaSpi {
         Self(octets)
     }
 
-    /// Whether both halves are non-zero.
+    /// Returns whether both halves of the SPI are non-zero.
     pub fn is_valid(self) -> bool {
         self.0[..8].iter().any(|octet| *octet != 0) && self.0[8..].iter().any(|octet| *octet != 0)
     }
@@ -59,10 +61,11 @@ impl fmt::Display for RekeySaSpi {
     }
 }
 
-/// Hands out the SPIs of data SAs.
+/// Allocates the SPIs of data SAs.
 ///
-/// A counter sent through a permutation of the 32-bit numbers: values look random, as SPIs of several key server
-/// groups at one member should, and none comes twice before the counter wraps, which it never does.
+/// Each SPI is a counter value passed through a seeded 32-bit permutation. The SPIs look random,
+/// which makes collisions unlikely on a member that uses several key server clusters. The counter
+/// never wraps, so no SPI repeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpiAllocator {
     seed: Option<[u8; 16]>,
@@ -70,17 +73,17 @@ pub struct SpiAllocator {
 }
 
 impl SpiAllocator {
-    /// Chooses the permutation, once.
+    /// Seeds the permutation. Only the first call has an effect.
     pub(crate) fn seed(&mut self, seed: [u8; 16]) {
         self.seed.get_or_insert(seed);
     }
 
-    /// How far the counter is.
+    /// Returns the current value of the allocation counter.
     pub fn allocated(&self) -> u64 {
         self.allocated
     }
 
-    /// The SPIs to be allocated next, in order, each with the counter after it.
+    /// Returns the next SPIs in allocation order, each with the counter value after its allocation.
     pub fn upcoming(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {
@@ -89,7 +92,8 @@ impl SpiAllocator {
         })
     }
 
-    /// Allocates exactly `spis` when they are the next ones. Answers `false` and changes nothing otherwise.
+    /// Allocates `spis` if they are exactly the next SPIs in order. Otherwise returns `false` and
+    /// changes nothing.
     pub(crate) fn allocate(&mut self, spis: impl Iterator<Item = DataSpi>) -> bool {
         let mut allocated = self.allocated;
         {
@@ -106,7 +110,8 @@ impl SpiAllocator {
     }
 }
 
-/// A permutation of the 32-bit numbers: a Feistel network of eight rounds. Not a cipher, nothing here is secret.
+/// Permutes a 32-bit value with an eight-round Feistel network. The permutation is not
+/// cryptographic, because SPIs are not secret.
 fn permute(value: u32, seed: &[u8; 16]) -> u32 {
     let (mut left, mut right) = (value >> 16, value & 0xffff);
     for round in 0..8 {

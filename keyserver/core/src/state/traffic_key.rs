@@ -13,22 +13,24 @@ use crate::secret::SecretBytes;
 /// One traffic encryption key (Data-Security SA).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TrafficKey {
-    /// Its number in the chain, from 1.
+    /// Sequence number of the key within its key chain, starting at 1.
     pub number: u64,
     pub spi: DataSpi,
     pub keying_material: SecretBytes,
-    /// When senders start to use it.
+    /// The time at which senders start to use the key.
     pub activates: LogTime,
-    /// When it must not be used any more.
+    /// The time at which the key expires.
     pub ends: LogTime,
-    /// When receivers forget it because it was deleted; at or before `ends`.
+    /// The time at which receivers remove the key if it was deleted early. The key never outlives
+    /// `ends`.
     pub retired: Option<LogTime>,
-    /// A member sealed nearly as much with it as the policy allows.
+    /// Whether a member has almost reached the policy's volume limit for this key.
     pub used: bool,
 }
 
 impl TrafficKey {
-    /// When the last receiver forgets it.
+    /// Returns when receivers remove the key: at its expiry or its early deletion, whichever comes
+    /// first.
     pub fn gone(&self) -> LogTime {
         self.retired
             .map_or(self.ends, |retired| retired.min(self.ends))
@@ -43,12 +45,12 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// All keys that still exist.
+    /// Returns all keys that have not been pruned.
     pub fn keys(&self) -> &[TrafficKey] {
         &self.keys
     }
 
-    /// The key senders use at `time`: the newest active one.
+    /// Returns the key that senders use at `time`, which is the newest active key.
     pub fn current(&self, time: LogTime) -> Option<&TrafficKey> {
         self.keys
             .iter()
@@ -56,19 +58,20 @@ impl Chain {
             .find(|key| key.activates <= time && key.gone() > time)
     }
 
-    /// Keys that become current after `time` and are not deleted.
+    /// Returns the keys that activate after `time` and are not retired.
     pub fn staged(&self, time: LogTime) -> impl Iterator<Item = &TrafficKey> {
         self.keys
             .iter()
             .filter(move |key| key.activates > time && key.retired.is_none())
     }
 
-    /// The key that comes last.
+    /// Returns the last key in the chain that is not retired.
     pub fn last(&self) -> Option<&TrafficKey> {
         self.keys.iter().rev().find(|key| key.retired.is_none())
     }
 
-    /// Whether senders have to leave the key of `time` early, and no other takes its place within `delay_ms`.
+    /// Returns whether the key that will be current `delay_ms` after `time` is close to its volume
+    /// limit and must be replaced early.
     pub fn is_used_up(&self, time: LogTime, delay_ms: u64) -> bool {
         self.current(time.plus_millis(delay_ms))
             .is_some_and(|key| key.used)
@@ -88,21 +91,22 @@ impl Chain {
     }
 }
 
-/// A security association of the policy in force, or one that just left it.
+/// A security association that is in the active policy or was recently removed from it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Association {
-    /// Its number, never reused in the group.
+    /// The SA's number, which is never reused within the group.
     pub number: u16,
-    /// Its policy. Everything but order and lifetimes is the same as long as the association lives.
+    /// The SA's policy. Only the order and the lifetimes can change while the SA exists.
     pub policy: SecurityAssociationPolicy,
-    /// Whether it left the policy; its keys run out.
+    /// Whether the SA was removed from the policy and remains only until its keys expire.
     pub removed: bool,
-    /// Keys by address family, 4 and 6.
+    /// Key chains, keyed by IP version (4 or 6).
     pub chains: BTreeMap<u8, Chain>,
 }
 
 impl Association {
-    /// Whether `policy` can go on with this association's keys: only order and lifetimes differ.
+    /// Returns whether this SA can keep its keys under `policy`, because at most the order and the
+    /// lifetimes differ.
     pub fn continues(&self, policy: &SecurityAssociationPolicy) -> bool {
         let own = &self.policy;
         !self.removed
@@ -114,7 +118,7 @@ impl Association {
     }
 }
 
-/// The Permit rules of one family.
+/// Returns the Permit rules for IP version `family`.
 pub(crate) fn permits(
     policy: &SecurityAssociationPolicy,
     family: u8,
@@ -125,17 +129,17 @@ pub(crate) fn permits(
     })
 }
 
-/// The address families a security association encrypts.
+/// Returns the IP versions for which a security association encrypts traffic.
 fn families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
     let encrypts = |family: &u8| permits(policy, *family).next().is_some();
     [4, 6].into_iter().filter(encrypts)
 }
 
-/// An association in force and an address family that it encrypts.
+/// An active SA and one address family that it encrypts. Each such pair needs a key chain.
 pub(crate) struct Slot<'a> {
     pub(crate) association: &'a Association,
     pub(crate) family: u8,
-    /// `None` when it never had a key.
+    /// The key chain, or `None` if no key has been created yet.
     pub(crate) chain: Option<&'a Chain>,
 }
 
@@ -151,23 +155,23 @@ impl Associations {
         self.by_number.values()
     }
 
-    /// Those of the policy in force.
+    /// Returns the security associations of the active policy.
     pub fn in_force(&self) -> impl Iterator<Item = &Association> {
         self.iter().filter(|association| !association.removed)
     }
 
-    /// The association that goes on under `policy`.
+    /// Finds the active SA that can keep its keys under `policy`.
     pub fn continuing(&self, policy: &SecurityAssociationPolicy) -> Option<&Association> {
         self.in_force()
             .find(|association| association.continues(policy))
     }
 
-    /// The highest number given.
+    /// Returns the highest SA number assigned so far.
     pub fn highest(&self) -> u16 {
         self.highest
     }
 
-    /// All chains with the association they belong to and their family.
+    /// Returns all key chains, each with its SA and IP version.
     pub fn chains(&self) -> impl Iterator<Item = (&Association, u8, &Chain)> {
         self.iter().flat_map(|association| {
             association
@@ -177,7 +181,7 @@ impl Associations {
         })
     }
 
-    /// Everything that needs keys under the policy in force.
+    /// Returns every pair of SA and address family that needs keys under the active policy.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot<'_>> {
         self.in_force().flat_map(|association| {
             families(&association.policy).map(move |family| Slot {
@@ -212,7 +216,8 @@ impl Associations {
             .then(|| association.chains.entry(family).or_default())
     }
 
-    /// Begins an association; its number must be the next one.
+    /// Adds a security association. Returns `false` unless `number` is the next SA number in
+    /// sequence.
     pub(super) fn begin(&mut self, number: u16, policy: SecurityAssociationPolicy) -> bool {
         if self.highest.checked_add(1) != Some(number) {
             return false;
@@ -228,7 +233,8 @@ impl Associations {
         true
     }
 
-    /// Takes over order and lifetimes of the associations that go on, and marks the others as removed.
+    /// Updates the order and lifetimes of the SAs that are compatible with `policies`, and marks
+    /// all other SAs as removed.
     pub(super) fn follow(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
             match policies.iter().find(|policy| association.continues(policy)) {
@@ -238,7 +244,7 @@ impl Associations {
         }
     }
 
-    /// Forgets keys nobody has any more, and removed associations without keys.
+    /// Drops expired keys, and drops removed SAs that have no keys left.
     pub(super) fn prune(&mut self, time: LogTime) {
         for chain in self.chains_mut() {
             chain.keys.retain(|key| key.gone() > time);
@@ -247,7 +253,7 @@ impl Associations {
             .retain(|_, it| !it.removed || it.chains.values().any(|chain| !chain.keys.is_empty()));
     }
 
-    /// A new epoch: nothing of the old keys is handed out any more.
+    /// Drops all traffic keys at the start of a new epoch, so that they are no longer distributed.
     pub(super) fn drop_keys(&mut self) {
         self.chains_mut().for_each(|chain| chain.keys.clear());
     }

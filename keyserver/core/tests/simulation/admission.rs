@@ -1,4 +1,4 @@
-//! What groups say about registrations, at the door that they share.
+//! Tests of admission control in the IKE responder that all groups share.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::world::{GROUP, GROUP_ID, Member, World, policy};
 const STRONG: &str = "AES256GCM-SHA384-X25519MLKEM768";
 const WEAK: &str = "AES256GCM-SHA384-ECP256";
 
-/// A group that accepts one key exchange only.
+/// Returns a group policy that accepts only `key_exchange`.
 fn only(name: &str, group_id: u32, key_exchange: IkeKeyExchange) -> GroupPolicy {
     let mut policy = policy();
     policy.name = name.to_owned();
@@ -67,7 +67,8 @@ fn what_another_group_accepts_is_not_enough_for_a_member_of_this_one() {
         assert_eq!(used.as_deref(), Some(text));
     }
     assert_eq!(world.member(4).registrations, 0, "no group accepts it");
-    // Nor does the IKE SA of the lenient group lead into the strict one.
+    // An IKE SA that was set up for the lenient group cannot be used to join the strict group
+    // either.
     let (now, mut parameters) = (world.now, world.member(3).parameters());
     parameters.group = gikev2::wire::Identification::group(1);
     let ike_sa = world.members.get_mut(&IpAddr::from([10, 1, 3, 2]));
@@ -110,7 +111,8 @@ fn a_proposal_that_two_groups_share_is_shown_by_both_and_taken_back_from_one() {
     );
 }
 
-/// A world whose member 1 is registered, and where members 2 and 3 begin to register and get no further.
+/// Creates a simulation in which member 1 is registered and members 2 and 3 are stuck with
+/// half-open IKE SAs.
 fn crowded(seed: u64, registration: RegistrationPolicy, places: usize) -> World {
     let mut world = World::new(1, seed);
     world.limits.half_open = places;
@@ -132,7 +134,7 @@ fn crowded(seed: u64, registration: RegistrationPolicy, places: usize) -> World 
 
 fn begin(world: &mut World, number: u8) {
     world.add(Member::new(number), 0);
-    // Until it is registered, nobody expects it to open anything.
+    // Exempt the member from the connectivity check until it has registered.
     world.member(number).excluded = true;
     world.settle();
 }
@@ -144,7 +146,8 @@ fn turned_away(world: &World, wanted: &RejectReason) -> usize {
         .count()
 }
 
-/// Member 4 comes to a crowded key server: it is turned away, nobody else notices, and it comes through by itself.
+/// Asserts that an overloaded key server rejects member 4 without affecting other members, and that
+/// member 4 later registers by retrying.
 fn comes_through_later(mut world: World, reason: &RejectReason) {
     begin(&mut world, 4);
     assert_eq!(turned_away(&world, reason), 1);
@@ -179,7 +182,7 @@ fn a_member_that_registers_without_end_does_not_use_up_the_sender_ids_of_the_oth
     policy.sender_id_bits = 8;
     world.put_policy(&policy).expect("accepted");
     world.join(2);
-    // Going from one key server to the next gains nothing.
+    // Rotating through the key servers does not bypass the rate limit.
     let storm = |world: &mut World| {
         for attempt in 0..30 {
             world.register_again(1, attempt % 3);
@@ -220,7 +223,7 @@ fn unless_told_otherwise_a_key_server_turns_newcomers_away_when_three_quarters_o
     }))
     .expect("a policy");
     assert_eq!(unset.registration.resource_threshold_percent, 75);
-    // Three quarters of three places are two.
+    // 75 % of a limit of three half-open SAs rounds down to two.
     let world = crowded(93, unset.registration, 3);
     comes_through_later(world, &RejectReason::HalfOpenLimit);
 }

@@ -1,4 +1,4 @@
-//! Members whose certificates end.
+//! Tests of member certificate expiry.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,14 +14,15 @@ use keyserver_core::state::command::RekeyReason;
 use crate::registration::{EXISTS_IN_THE_LOG_ALONE, register_as};
 use crate::world::{GROUP, GROUP_ID, World};
 
-/// A policy whose keys do not end during a test, so that nobody is missed who cannot answer.
+/// Returns a policy whose keys outlast the test, so that synthetic members are not removed for
+/// missing scheduled rekeys.
 fn policy() -> GroupPolicy {
     let mut policy = crate::world::policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
     policy
 }
 
-/// Registers a member with a certificate that ends after `seconds`.
+/// Registers a synthetic member whose certificate expires after `seconds`.
 fn certified(world: &mut World, number: u32, name: &str, seconds: u64) {
     let end = i64::try_from(world.unix_ms() / 1_000 + seconds).expect("a date");
     let identity = MemberIdentity::new(&Identification::fqdn(name), None);
@@ -72,7 +73,7 @@ fn a_member_whose_certificate_ended_is_told_so_and_gets_no_key_and_the_others_lo
         AuditEvent::CertificateEnded { identity, .. } => Some(identity.as_str()),
         _ => None,
     });
-    // Every key server keeps a trail of its own; the primary decides.
+    // The events of all key servers are collected, but only the primary reports the expiry.
     assert_eq!(ended.collect::<Vec<_>>(), ["FQDN:late"]);
     let group = world.primary().state().group(GROUP_ID).expect("the group");
     assert!(group.members.departed().is_empty(), "its leaf is free");

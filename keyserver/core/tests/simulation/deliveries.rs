@@ -1,4 +1,4 @@
-//! What makes a rekey, to whom it goes, and what silence means.
+//! Tests of rekey triggers, rekey recipients and missing acknowledgements.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ fn trigger(world: &mut World) {
     world.admin(request).expect("a rekey");
 }
 
-/// A policy whose keys live longer than any test here.
+/// Returns a policy whose keys outlast every test in this file.
 fn lasting() -> GroupPolicy {
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -52,7 +52,8 @@ fn each_trigger_alone_makes_one_rekey_with_its_own_reason() {
         assert_eq!(world.member(1).rekeys.len(), new.len(), "members are told");
         new
     };
-    // A traffic key of 20 s that has a successor staged: the one after that is made once.
+    // With a 20 s traffic key and one staged successor, exactly one more key is generated within 25
+    // s.
     let mut short = lasting();
     short.security_associations[0].lifetime_ms = 20_000;
     let wait = &mut |world: &mut World| world.advance(seconds(25));
@@ -116,7 +117,8 @@ fn under_multicast_nothing_is_claimed_about_the_activity_of_a_member() {
     trigger(&mut world);
     world.advance(seconds(60));
     assert_eq!(activity(&mut world), [MemberActivity::Unknown; 2]);
-    // Under unicast the same silence shows. The rekey that tells of it still goes by multicast.
+    // With unicast, the offline member is reported as silent. The rekey that switches to unicast is
+    // itself still multicast.
     policy.rekey.transport = RekeyTransport::Unicast;
     world.put_policy(&policy).expect("accepted");
     assert_eq!(activity(&mut world), [MemberActivity::Unknown; 2]);
@@ -261,7 +263,7 @@ fn whoever_missed_a_key_gets_it_with_the_first_rekey_of_the_next_primary() {
     world.advance(seconds(10));
     world.member(2).online = true;
     world.elect(Some(1));
-    // By then the others use the key that it missed.
+    // Advance until the other member sends with the key that member 2 missed.
     world.advance(seconds(16));
     let now = world.now;
     let spi = world.member(1).outbound(now, 1).expect("a key");
@@ -313,7 +315,7 @@ fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
         replace: true,
         key_encryption_key: false,
     };
-    // Two of three hold it: it is committed, and not sent.
+    // With two of three replicas, the rekey is committed but not sent yet.
     world.nodes[2].follows = false;
     world.ask(0, replace());
     world.settle();
@@ -338,7 +340,8 @@ fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
         assert!(held.iter().all(known));
     }
 
-    // One that stays behind is not waited for long, one that is gone not at all.
+    // The primary waits only briefly for a lagging key server, and not at all for a stopped key
+    // server.
     world.nodes[2].follows = false;
     world.ask(0, replace());
     world.advance(Duration::from_millis(300));
@@ -349,7 +352,7 @@ fn no_member_gets_a_new_key_before_every_key_server_in_contact_holds_it() {
     assert_eq!(told(&world), [3; 4]);
 }
 
-/// A policy with so many rules, of which each takes 40 octets in a message.
+/// Returns a policy with `count` rules. Each rule takes 40 bytes in a message.
 fn with_rules(count: u8) -> GroupPolicy {
     let mut policy = lasting();
     let rules = &mut policy.security_associations[0].rules;
@@ -396,7 +399,8 @@ fn only_members_that_may_lack_the_access_list_have_it_repeated() {
     let expected = world.member(1).access_list.clone();
     assert_eq!(world.member(3).access_list, expected);
 
-    // What the next primary knows is how many acknowledged the last rekey, not who has which list.
+    // A new primary only knows how many members acknowledged the last rekey, not which access list
+    // each member has.
     world.elect(Some(1));
     assert!(states_list(&mut world));
     assert!(!states_list(&mut world));

@@ -1,4 +1,4 @@
-//! Members that ended without a word, and of whom an administrator says that they are gone.
+//! Tests of members that terminate without deregistering and are removed through the admin API.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ fn say_gone(world: &mut World, registration_id: u64) {
     assert_eq!(world.admin(request), Ok(AdminAnswer::Done));
 }
 
-/// Members that are gone and know keys that are still in use.
+/// Returns the number of departed members that know keys that are still in use.
 fn departed(world: &mut World) -> usize {
     let group = world.primary().state().group(GROUP_ID).expect("the group");
     group.members.departed().len()
@@ -58,7 +58,7 @@ fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
         |event: &AuditEvent| matches!(event, AuditEvent::Delivered { silent, .. } if *silent > 0);
     assert!(!world.audit.iter().any(missed));
 
-    // The next key encryption key leads around it.
+    // The next KEK rekey excludes the departed member.
     assert_eq!(departed(&mut world), 1);
     let request = AdminRequest::Rekey {
         group: GROUP.to_owned(),

@@ -127,7 +127,7 @@ fn a_member_that_left_cannot_follow_the_next_key_encryption_key() {
     let mut world = World::new(1, 44);
     world.put_policy(&policy()).expect("accepted");
     world.join(4);
-    // Its record is removed while it still listens.
+    // Drop member 4's acknowledgements, so that it is removed while it still receives datagrams.
     let dead = world.member(4).address;
     world.loses = Box::new(move |datagram| datagram.local == dead);
     world.advance(Duration::from_secs(80));
@@ -150,7 +150,7 @@ fn who_registers_again_while_it_is_being_evicted_is_out_all_the_same() {
     let mut world = World::new(1, 46);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
-    // The exclusion is planned, and comes into the log after the registration.
+    // Hold back the planned eviction, so that it is committed after the new registration.
     world.commits = 0;
     world.ask(
         0,
@@ -236,12 +236,12 @@ fn an_eviction_waits_for_the_first_keys_of_a_group() {
     assert_eq!(world.member(2).registrations, 1);
 }
 
-/// What member 2 can make of the traffic and the rekeys from before it was admitted, when the keys were changed first
-/// or were not: the traffic keys of then that it holds, and whether it can follow the Rekey SA of then.
+/// Admits member 2 late, optionally after replacing all keys. Returns how many earlier traffic keys
+/// the member holds, and whether it holds the earlier Rekey SA.
 fn admitted_later(keys_change_first: bool) -> (usize, bool) {
     let mut world = World::new(1, 170);
     let mut policy = policy();
-    // Nothing here ends by itself during the test.
+    // Use a long lifetime, so that no key expires during the test.
     policy.security_associations[0].lifetime_ms = 3_600_000;
     let named = |value: &str| IdentityPattern {
         kind: IdentityKind::Fqdn,
@@ -270,7 +270,7 @@ fn admitted_later(keys_change_first: bool) -> (usize, bool) {
             key_encryption_key: true,
         };
         world.admin(request).expect("a rekey");
-        // Until senders use the new keys, the old ones are in use.
+        // Wait for senders to switch to the new keys, because the old keys stay in use until then.
         world.advance(Duration::from_secs(5));
     }
     let earlier_rekeys = rekeys.borrow().clone();
@@ -321,7 +321,7 @@ fn several_members_are_excluded_with_as_many_rekeys_as_one() {
     assert!(matches!(refused, Err(AdminError::MemberNotFound { .. })));
     world.admin(request([5, 9, 5])).expect("evicted");
     world.advance(Duration::from_secs(2));
-    // One message replaces the key encryption key, and one the traffic keys.
+    // The first rekey replaces the KEK, and the second replaces the traffic keys.
     assert_eq!(world.status().generation, before + 2);
     assert_eq!(world.status().members, 6);
     let now = world.now;

@@ -94,14 +94,15 @@ fn an_eviction_half_done_is_finished_by_the_next_primary() {
         group,
         member: "m-4.member.getvpn".to_owned(),
     };
-    // Only the exclusion reaches the log, and no datagram a member.
+    // Only the exclusion rekey is committed, and no datagram reaches any member.
     world.loses = Box::new(|_| true);
     world.ask(0, request);
     world.settle();
     world.kill(0);
     world.loses = Box::new(|_| false);
     world.elect(Some(1));
-    // The excluded member was not told; the others do not talk to it any more.
+    // Mark the evicted member by hand, because it was never notified. The other members no longer
+    // exchange traffic with it.
     world.member(4).excluded = true;
     world.advance(Duration::from_secs(2));
     let now = world.now;
@@ -126,7 +127,8 @@ fn what_a_primary_could_not_commit_is_not_done_when_it_is_back() {
     assert_eq!(world.nodes[0].server.poll_admin(), None);
     world.commits = usize::MAX;
     world.elect(Some(1));
-    // It cannot know that, so whoever asked must look.
+    // The former primary cannot know whether the change was committed, so the administrator must
+    // check.
     assert_eq!(
         world.nodes[0].server.poll_admin(),
         Some((asked, Err(AdminError::Undecided)))
@@ -140,7 +142,7 @@ fn two_that_both_think_they_lead_never_use_anything_twice() {
     let mut world = World::new(2, 53);
     world.put_policy(&policy()).expect("accepted");
     world.join(3);
-    // Both are told that they are primary; both proposals reach the log.
+    // Make both key servers primary and let both proposals reach the log.
     for node in 0..2 {
         world.tell_primary(node);
         let group = GROUP.to_owned();

@@ -1,4 +1,5 @@
-//! Long rekeys: cut into fragments when everybody can take them, and only then (RFC 9838 §2.4.1.2).
+//! Tests that large rekeys use IKE fragmentation if and only if all members support it
+//! (RFC 9838 §2.4.1.2).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,15 +12,15 @@ use keyserver_core::state::command::{Action, Command};
 
 use crate::world::{GROUP, Member, World, multicast, policy};
 
-/// Exchange type of GSA_REKEY, and the types of whole and cut encrypted payloads.
+/// Exchange type of GSA_REKEY.
 const REKEY: u8 = 41;
 const WHOLE: u8 = 46;
 const FRAGMENT: u8 = 53;
 
-/// Fragments of the key servers of these worlds, in octets.
+/// Fragment size of the simulated key servers, in bytes.
 const FRAGMENT_SIZE: usize = 1_200;
 
-/// A policy whose rekeys are longer than one fragment.
+/// Returns a policy whose rekeys do not fit in one fragment.
 fn long(transport: RekeyTransport) -> GroupPolicy {
     let mut policy = policy();
     policy.rekey.transport = transport;
@@ -42,7 +43,8 @@ fn transports() -> [RekeyTransport; 2] {
     [multicast(), RekeyTransport::Unicast]
 }
 
-/// Three members, the last of which negotiates fragmentation or not.
+/// Registers three members. The last member negotiates IKE fragmentation only if `fragmentation` is
+/// set.
 fn members(world: &mut World, fragmentation: bool) {
     for number in 1..=3 {
         let mut member = Member::new(number);
@@ -52,7 +54,7 @@ fn members(world: &mut World, fragmentation: bool) {
     world.settle();
 }
 
-/// Payload types and lengths of the rekeys that are sent from now on.
+/// Starts recording the payload type and length of every rekey datagram.
 fn watch(world: &mut World) -> Rc<RefCell<Vec<(u8, usize)>>> {
     let sent: Rc<RefCell<Vec<(u8, usize)>>> = Rc::default();
     let seen = sent.clone();
@@ -106,7 +108,6 @@ fn a_rekey_is_cut_only_when_every_member_negotiated_fragmentation() {
     }
 }
 
-/// The one that cannot take fragments leaves, and the next rekey is cut again.
 #[test]
 fn once_the_last_member_without_fragmentation_is_gone_rekeys_are_cut_again() {
     let mut world = World::new(1, 161);
@@ -126,7 +127,8 @@ fn once_the_last_member_without_fragmentation_is_gone_rekeys_are_cut_again() {
     assert!(sent.borrow().iter().all(|(kind, _)| *kind == FRAGMENT));
 }
 
-/// A rekey was planned with fragments, and somebody who cannot take them registered before it was committed.
+/// A member without fragmentation support registers between the planning and the commit of a
+/// fragmented rekey.
 #[test]
 fn a_cut_rekey_that_is_committed_too_late_is_planned_again() {
     let mut world = World::new(1, 162);
@@ -141,7 +143,7 @@ fn a_cut_rekey_that_is_committed_too_late_is_planned_again() {
     late.fragmentation = false;
     world.add(late, 0);
     world.settle();
-    // As if it had been planned just now.
+    // Update the rekey's preconditions as if it had just been planned.
     let state = world.primary().state().clone();
     let group = state.group(crate::world::GROUP_ID).expect("the group");
     let mut again = cut;

@@ -1,4 +1,4 @@
-//! Members that speak GDOI beside those that speak G-IKEv2: one group, one set of traffic keys.
+//! Tests of groups in which GDOI and G-IKEv2 members share the same traffic keys.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use keyserver_core::state::command::{Action, Command, CommandKey};
 
 use crate::world::{GROUP, GROUP_ID, Router, World, multicast};
 
-/// The group of the other tests, as one that admits routers has to be.
+/// Returns the default test policy, adjusted to allow GDOI routers.
 pub(crate) fn policy() -> GroupPolicy {
     let mut policy = crate::world::policy();
     policy.registration.gdoi = Some(GdoiPolicy::default());
@@ -26,7 +26,7 @@ pub(crate) fn policy() -> GroupPolicy {
     policy
 }
 
-/// `members` members, and `routers` that speak GDOI.
+/// Creates a simulation with `members` G-IKEv2 members and `routers` GDOI routers.
 pub(crate) fn world(seed: u64, policy: &GroupPolicy, members: u8, routers: u8) -> World {
     let mut world = World::new(3, seed);
     world.put_policy(policy).expect("accepted");
@@ -38,7 +38,8 @@ pub(crate) fn world(seed: u64, policy: &GroupPolicy, members: u8, routers: u8) -
     world
 }
 
-/// Every router can open what the members send, and holds nothing that they do not.
+/// Asserts that every router has the members' current key, and that routers and members have the
+/// same key material for each shared SPI.
 fn assert_same_keys(world: &mut World) {
     let now = world.now;
     let current = world.member(1).outbound(now, 1).expect("a usable key");

@@ -1,4 +1,4 @@
-//! Routers that prove themselves by certificate.
+//! Tests of GDOI routers that authenticate with a certificate.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::world::{GROUP, Router, World, multicast, server_address};
 
 const DAY: u64 = 86_400;
 
-/// A member, and routers with certificates for these names that last for so many seconds.
+/// Creates a simulation with one G-IKEv2 member and one router for each
+/// `(certificate name, validity in seconds)` pair.
 fn world(policy: &GroupPolicy, routers: &[(&str, u64)]) -> World {
     let authority = pki::Authority::new("ours");
     let mut world = crate::gdoi::world(230, policy, 1, 0);
@@ -50,7 +51,7 @@ fn a_router_is_known_by_its_name_acknowledges_by_its_address_and_is_evicted_by_a
 #[test]
 fn a_router_whose_certificate_ended_reads_no_more_rekeys() {
     let mut policy = policy();
-    // It goes on hearing them.
+    // Use multicast, so that the expired router still receives the rekeys.
     policy.rekey.transport = multicast();
     let mut world = world(&policy, &[("r-1.example", DAY), ("r-2.example", 30)]);
     assert!(has_current_key(&mut world, 2));

@@ -1,4 +1,4 @@
-//! Groups of routers only, which may use AES-CBC with HMAC.
+//! Tests of GDOI-only groups, which may use AES-CBC with HMAC.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a member and its key servers know of each other once it has joined.
+//! Tests of the state of members and key servers after a registration.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// A policy with a second association of IPv6, and no keys beyond the current ones.
+/// Returns a policy with a second SA for IPv6 and no pre-staged keys.
 fn two_associations() -> GroupPolicy {
     let mut policy = policy();
     policy.prestaged_keys = 0;
@@ -89,7 +89,8 @@ fn rekeys_reach_members_whose_ike_sa_is_long_gone() {
     let exchanges = std::rc::Rc::new(std::cell::Cell::new(0));
     let seen = exchanges.clone();
     world.loses = Box::new(move |datagram| {
-        // Everything but rekeys (41) and their acknowledgements (240) is an exchange of an IKE SA.
+        // Every exchange type other than a rekey (41) or its acknowledgement (240) belongs to an
+        // IKE SA.
         if !matches!(datagram.payload.get(18), Some(&(41 | 240))) {
             seen.set(seen.get() + 1);
         }
@@ -129,7 +130,7 @@ fn all_members_hold_one_key_for_each_association_and_one_for_rekeys() {
         assert_eq!(world.member(number).rekey_sas, 1);
         assert_eq!(rekey_sa(&mut world, number), first);
     }
-    // One message under that key reaches everybody.
+    // A single rekey under the shared KEK reaches all members.
     world.member(1).rekeys.clear();
     let request = keyserver_core::server::AdminRequest::Rekey {
         group: GROUP.to_owned(),
@@ -187,7 +188,7 @@ fn members_register_by_unicast_also_where_rekeys_are_multicast() {
     );
     world.expects_traffic = true;
     world.advance(seconds(60));
-    // A rekey (41) goes to the group and nowhere else, and nothing else goes there.
+    // Rekeys (exchange type 41) go only to the multicast address, and no other message goes there.
     assert!(kinds.borrow().contains(&(true, true)));
     assert!(!kinds.borrow().contains(&(false, true)));
     assert!(!kinds.borrow().contains(&(true, false)));
@@ -224,16 +225,16 @@ fn each_kind_of_authorization_has_its_own_filter_and_no_other() {
         };
         member
     };
-    // None: whoever is authenticated.
+    // Without any pattern, every authenticated member is admitted.
     assert!(admitted(Vec::new(), &[], named()));
     assert!(admitted(Vec::new(), &[], subject()));
-    // By certificate: subjects alone; a host name of the same text is none.
+    // A distinguished name pattern does not match an FQDN with the same text.
     assert!(!admitted(vec![by_subject], &[], named()));
-    // Without a certificate the octets of a subject stand for its text.
+    // Without a certificate, a distinguished name is matched by its bytes in hex.
     let octets = |text| vec![pattern(IdentityKind::DistinguishedName, text)];
     assert!(admitted(octets("0x6d2d31"), &[], subject()));
     assert!(!admitted(octets("0x6d2d32"), &[], subject()));
-    // By pre-shared key: host names and addresses alone.
+    // An FQDN pattern matches only host names, and a network matches only the source address.
     assert!(admitted(vec![by_name.clone()], &[], named()));
     assert!(!admitted(vec![by_name], &[], subject()));
     assert!(admitted(Vec::new(), &["10.1.1.0/24"], subject()));
@@ -284,7 +285,7 @@ fn an_added_key_server_registers_members_only_once_it_holds_the_state() {
     world.join(2);
     let added = world.add_key_server();
     world.add(Member::new(3), added);
-    // It waits a moment for what may be on its way.
+    // The key server defers the registration briefly, in case the group is about to be replicated.
     world.advance(seconds(1));
     assert_eq!(world.member(3).refusal, Some(Refusal::InvalidGroupId));
     assert!(world.member(3).keys.is_empty());
@@ -379,7 +380,7 @@ fn two_associations_that_change_places_change_the_key_of_what_both_match_in_one_
     policy.security_associations.push(second);
     world.put_policy(&policy).expect("accepted");
     world.join(2);
-    // What the first entry of the list says about traffic that both associations match.
+    // Return the key for traffic that matches both SAs, as selected by the first access list entry.
     let key_of_overlap = |world: &mut World| {
         let now = world.now;
         let member = world.member(1);

@@ -1,4 +1,4 @@
-//! Key servers and members in one virtual world.
+//! Deterministic simulation tests with key servers and members in virtual time.
 
 mod admission;
 mod certificates;

@@ -1,4 +1,4 @@
-//! When something is sent, and when nothing is.
+//! Tests of when key servers and members send datagrams and when they stay idle.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use keyserver_core::server::AdminRequest;
 
 use crate::world::{GROUP, Member, World, multicast, policy};
 
-/// Exchange types: IKE_SA_INIT (RFC 7296), and those of a rekey and its acknowledgement.
+/// Exchange type of IKE_SA_INIT (RFC 7296).
 const OPENING: u8 = 34;
 const REKEY: u8 = 41;
 const ACKNOWLEDGEMENT: u8 = 240;
@@ -20,7 +20,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-/// A policy whose keys live an hour.
+/// Returns a policy with a traffic key lifetime of one hour.
 fn lasting() -> GroupPolicy {
     let mut policy = policy();
     policy.security_associations[0].lifetime_ms = 3_600_000;
@@ -49,7 +49,8 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
         seen.borrow_mut().push(datagram.payload[18]);
         false
     });
-    // The registrations close themselves; after that there is nothing to say for most of an hour.
+    // Wait for the registration IKE SAs to close. No messages are expected for most of an hour
+    // after that.
     world.advance(seconds(60));
     sent.borrow_mut().clear();
     world.member(8).online = false;
@@ -69,7 +70,8 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     );
 }
 
-/// From the first to the last of a hundred members that take a rekey in and do not acknowledge it.
+/// Returns the time between the first and the last installation of a rekey among 100 members that
+/// send no acknowledgements.
 fn spread(transport: RekeyTransport) -> Duration {
     let mut world = World::new(3, 141);
     let mut policy = lasting();
@@ -115,7 +117,7 @@ fn spread(transport: RekeyTransport) -> Duration {
 fn a_hundred_members_install_a_multicast_rekey_at_nearly_the_same_time() {
     let at_once = spread(multicast());
     assert!(at_once < seconds(1), "{at_once:?}");
-    // One after the other takes longer.
+    // Unicast takes longer, because the rekey is sent to one member at a time.
     let in_turn = spread(RekeyTransport::Unicast);
     assert!(in_turn > seconds(2), "{in_turn:?}");
 }

@@ -161,7 +161,7 @@ fn another_sender_id_width_begins_a_new_epoch() {
     let mut policy = policy();
     world.put_policy(&policy).expect("accepted");
     world.join(2);
-    // Nobody loses anything, and they do not register again at the same time.
+    // No traffic may be lost, even though the members re-register at different times.
     world.expects_traffic = true;
     policy.sender_id_bits = 16;
     world.put_policy(&policy).expect("accepted");

@@ -1,4 +1,4 @@
-//! Members ask key servers what the group's pseudotime is, and how long a rekey may be on its way.
+//! Tests of pseudotime queries and of the maximum delivery time of a rekey.
 
 use std::time::Duration;
 
@@ -9,12 +9,13 @@ use keyserver_core::policy_terms::span_ms;
 
 use crate::world::{World, policy, server_address};
 
-/// What a key server answers to a member's question with this random number.
+/// Sends a pseudotime query from member 1 to key server `node` and returns the reported pseudotime,
+/// if any. `corrupt` flips a bit of the query.
 fn ask(world: &mut World, node: usize, nonce: u64, spoilt: bool) -> Option<u64> {
     ask_with(world, node, nonce, 0, spoilt)
 }
 
-/// The same of a member that takes the pseudotime for `estimate_ms`.
+/// Sends a pseudotime query that reports `estimate_ms` as the member's own estimate.
 fn ask_with(
     world: &mut World,
     node: usize,
@@ -79,7 +80,7 @@ fn a_rekey_may_be_under_way_for_as_long_as_two_primaries_repeat_it() {
     assert_eq!(span_ms(&multicast, &multicast.transport), 40_000);
 }
 
-/// A group whose members were told of their last keys long ago, and the number of rekeys.
+/// Creates a simulation whose last rekey was long ago. Also returns the number of rekeys so far.
 fn settled_group(nodes: usize) -> (World, usize) {
     let mut world = World::new(nodes, 121);
     let mut policy = policy();

@@ -31,7 +31,7 @@ fn a_member_gets_the_current_and_the_staged_key_from_any_key_server() {
     let first = world.member(1).outbound(now, 1).expect("a usable key");
     assert_eq!(world.member(2).outbound(now, 1), Some(first));
     assert!(world.member(3).opens(now, first));
-    // The first one registered with a secondary, the third one with the primary.
+    // Member 1 registered with a secondary, and member 3 with the primary.
     let rows = world.primary().members(GROUP).expect("the group");
     let registered_by = |identity: &str, key_server: &str| {
         rows.iter()
@@ -139,7 +139,7 @@ fn a_member_without_the_groups_cipher_hears_no_proposal_chosen() {
     assert_eq!(world.member(2).registrations, 1);
 }
 
-/// Whether a member with these capabilities may join.
+/// Returns whether a member with these capabilities can join the group.
 fn joins(capabilities: Vec<Proposal>) -> bool {
     let mut world = World::new(1, 11);
     world.put_policy(&policy()).expect("accepted");
@@ -190,7 +190,7 @@ fn transform_types_that_do_not_belong_to_a_protocol_are_ignored() {
         .transforms
         .push(Transform::new(TransformType(200), 7));
     assert!(joins(capabilities));
-    // A key wrap algorithm counts for the Rekey SA alone, and only there.
+    // A key wrap transform only counts if it is in the Rekey SA's proposal.
     let mut misplaced = aes_256_and_key_wrap(1, 1);
     let wrap = misplaced[1].transforms.remove(0);
     misplaced[0].transforms.push(wrap);
@@ -202,7 +202,7 @@ fn capabilities_are_taken_from_proposals_of_one_number() {
     let poor = |number, protocol, transform| Proposal::new(number, protocol, vec![transform]);
     let other_cipher = || Transform::encryption(EncryptionId::AES_GCM_16, Some(128));
     let other_wrap = || Transform::key_wrap(KeyWrapId(1));
-    // The cipher is in set 1 and the key wrap in set 2, each beside something that does not help.
+    // Proposal set 1 has only the right cipher, and set 2 has only the right key wrap algorithm.
     let mut apart = aes_256_and_key_wrap(1, 2);
     apart.push(poor(1, ProtocolId::GIKE_UPDATE, other_wrap()));
     apart.push(poor(2, ProtocolId::ESP, other_cipher()));
@@ -329,7 +329,7 @@ fn a_full_sender_id_space_begins_a_new_epoch_with_all_keys_new() {
     let mut policy = policy();
     policy.sender_id_bits = 8;
     world.put_policy(&policy).expect("accepted");
-    // So many that each can register all the time.
+    // Use enough members that no member hits the registration rate limit.
     world.join(30);
     let old: Vec<_> = world.member(1).keys.keys().copied().collect();
     for number in (1..=30).cycle().take(226) {
@@ -347,7 +347,8 @@ fn a_full_sender_id_space_begins_a_new_epoch_with_all_keys_new() {
     world.register_again(1, 0);
     world.settle();
     assert_eq!(world.member(1).sender_ids, [0]);
-    // Until the new ones are in use, and others may be late, it keeps the old ones.
+    // The member keeps its old keys until the new keys are active and the deactivation delay has
+    // passed.
     let late = world.member(1).deactivation_delay;
     world.advance(Duration::from_secs(10) + late);
     assert!(world.member(1).keys.keys().all(|spi| !old.contains(spi)));
@@ -372,7 +373,7 @@ fn a_full_tree_refuses_until_the_places_of_those_that_left_are_free_again() {
     }
     let full = Outcome::Refused(Refused::GroupFull);
     assert_eq!(register(&mut world, 16_385), full);
-    // Nobody answers, so all are forgotten; the next key encryption key frees their leaves.
+    // No member acknowledges the rekey, so all are removed. The next KEK rekey frees their leaves.
     let group = GROUP.to_owned();
     let request = AdminRequest::Rekey {
         group,
@@ -405,7 +406,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
         else {
             panic!("member {number} is refused");
         };
-        // So that hardly a key of the tree can stay.
+        // Remove every fifth member, so that almost all inner keys of the tree must be replaced.
         if number % 5 == 0 {
             registration_ids.push(registration_id);
         }
@@ -427,7 +428,8 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
     };
     world.admin(evict).expect("evicted");
     assert_eq!(world.status().members, 1_599);
-    // One message has no room for the keys that lead around all who left. The others follow with the next ones.
+    // The keys that exclude all departed members do not fit in one message. Later KEK rekeys
+    // exclude the rest.
     for _ in 0..3 {
         world.advance(Duration::from_secs(5));
         let request = AdminRequest::Rekey {
@@ -481,11 +483,11 @@ fn who_is_evicted_is_out_by_every_name_of_its_certificate() {
     assert!(come(&mut world, 6).iter().all(admitted));
 }
 
-/// Where such a member would be.
+/// The address of synthetic members, which exist only in the Raft log.
 pub(crate) const EXISTS_IN_THE_LOG_ALONE: SocketAddr =
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 200, 0, 1)), 848);
 
-/// Registers a member that exists in the log alone.
+/// Registers a synthetic member by committing a command directly, without an IKE exchange.
 fn register(world: &mut World, number: u32) -> Outcome {
     let name = Identification::fqdn(&format!("m-{number}"));
     register_as(world, number, MemberIdentity::new(&name, None), Vec::new())
@@ -515,7 +517,7 @@ pub(crate) fn register_as(
     commit(world, number, Action::Register(Box::new(register)))
 }
 
-/// Commits an action that no key server proposed; `number` names it.
+/// Commits an action directly to the log, using `number` as its idempotency key.
 fn commit(world: &mut World, number: u32, action: Action) -> Outcome {
     let mut key = [0; 16];
     key[..4].copy_from_slice(&number.to_be_bytes());

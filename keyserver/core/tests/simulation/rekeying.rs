@@ -110,7 +110,7 @@ fn a_key_of_which_a_member_used_its_volume_is_replaced_early_once_and_without_a_
         };
         let now = world.now;
         let used = world.member(1).outbound(now, 1).expect("a key");
-        // A secondary hears of it; what is not in use says nothing.
+        // Report the exhausted key to a secondary. The unknown SPI 7 must be ignored.
         world.member(1).used_traffic_keys = vec![used, Spi(7)];
         world.register_again(1, 2);
         world.advance(Duration::from_secs(3));
@@ -144,7 +144,8 @@ fn a_key_that_a_member_used_up_before_the_others_changed_to_it_is_replaced_as_we
     world.member(1).used_traffic_keys = vec![first];
     world.register_again(1, 2);
     world.advance(Duration::from_millis(200));
-    // The key is staged; a member that has nothing else to send with is ahead of the others.
+    // The next key is still staged, but a member that exhausted the current key starts using it
+    // before the other members.
     let now = world.now;
     assert_eq!(world.member(2).outbound(now, 1), Some(first));
     let next = world.member(1).outbound(now + Duration::from_secs(2), 1);

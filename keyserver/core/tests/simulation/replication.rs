@@ -10,7 +10,8 @@ use proptest::prelude::*;
 
 use crate::world::{GROUP, Member, World, policy};
 
-/// No SPI, Message ID, keying material or Sender-ID of one epoch was used twice by what the log carried out.
+/// Asserts that the applied commands never reused an SPI, a Message ID or keying material, nor a
+/// Sender-ID within an epoch.
 pub(crate) fn assert_nothing_is_used_twice(world: &World) {
     let mut spis = BTreeSet::new();
     let mut rekey_spis = BTreeSet::new();
@@ -144,7 +145,7 @@ fn a_damaged_or_foreign_snapshot_is_refused() {
     ));
 }
 
-/// Something that happens to the world.
+/// One step of a randomly generated test scenario.
 #[derive(Clone, Debug)]
 enum Happening {
     Join {

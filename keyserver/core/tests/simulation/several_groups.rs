@@ -1,4 +1,4 @@
-//! Several groups on the same key servers, of which each is for itself.
+//! Tests of the isolation between groups that share key servers.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::world::{Member, Name, World, policy};
 
 const NAMES: [&str; 3] = ["first", "second", "third"];
 
-/// The policy of the group with this number, from 0; keys that no test outlives.
+/// Returns the policy of group `number`, counted from 0. Its keys outlast every test.
 fn numbered(number: u32) -> GroupPolicy {
     let mut policy = policy();
     policy.name = NAMES[number as usize].to_owned();
@@ -27,7 +27,8 @@ fn status(world: &mut World, name: &str) -> GroupStatus {
     world.primary().group_status(now, name).expect("the group")
 }
 
-/// What must not change because of another group.
+/// Returns the state that other groups must not affect: the traffic key SPIs, the Rekey SA and the
+/// registration IDs.
 fn essence(world: &mut World, name: &str) -> (Vec<String>, Option<(String, u32)>, Vec<String>) {
     let status = status(world, name);
     let rows = world.primary().members(name).expect("the group");

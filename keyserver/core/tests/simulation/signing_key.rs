@@ -1,4 +1,5 @@
-//! The key that signs rekeys: one for all key servers, made once, replaced only on purpose.
+//! Tests of the rekey signing key, which is generated once, shared by all key servers and only
+//! replaced on request.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -11,7 +12,8 @@ use keyserver_core::server::{AdminError, AdminRequest};
 
 use crate::world::{GROUP, GROUP_ID, Member, World, multicast, policy};
 
-/// Label and fingerprint of the group's signing key at each key server that has one.
+/// Returns the label and fingerprint of the group's signing key on each key server, or `None` for a
+/// key server without the key.
 fn at_each(world: &World) -> Vec<Option<(String, String)>> {
     let of = |node: &crate::world::Node| {
         let status = node.server.group_status(world.now, GROUP)?;
@@ -100,7 +102,7 @@ fn another_key_of_the_same_label_is_refused_and_changes_nothing() {
     assert_eq!(assert_all_agree(&world), made);
 }
 
-/// A request for a new key of another label.
+/// Returns a request to import a new signing key under `label`.
 fn rotation(world: &mut World, label: &str) -> AdminRequest {
     AdminRequest::ImportSigningKey {
         group: GROUP.to_owned(),
@@ -110,7 +112,7 @@ fn rotation(world: &mut World, label: &str) -> AdminRequest {
     }
 }
 
-/// Labels of the key that signs and of the one that follows.
+/// Returns the labels of the current and the next signing key.
 fn labels(world: &mut World) -> (String, Option<String>) {
     let status = world.status();
     let signing = status.signing_key.expect("a key").label;
@@ -131,7 +133,7 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
     world.put_policy(&policy()).expect("accepted");
     world.join(5);
     world.expects_traffic = true;
-    // One member gets no rekey for a while.
+    // Drop all rekeys to member 5 for a while.
     let deaf = Rc::new(Cell::new(true));
     let (is_deaf, address) = (deaf.clone(), IpAddr::from([10, 1, 5, 2]));
     world.loses = Box::new(move |datagram| {
@@ -142,7 +144,7 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
     world.advance(Duration::from_secs(5));
     let under_way = ("rekey".to_owned(), Some("second".to_owned()));
     assert_eq!(labels(&mut world), under_way, "the old key is still there");
-    // One that joins now learns it with its registration.
+    // A member that joins now receives the next signing key at registration.
     world.add(Member::new(6), 1);
     world.settle();
     deaf.set(false);
@@ -156,7 +158,7 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
     assert_all_agree(&world);
     assert_no_rekey_was_refused(&world);
 
-    // Again and again on a network that loses a quarter of everything.
+    // Rotate the key repeatedly with 25 % packet loss.
     let mut count = 0_u32;
     world.loses = Box::new(move |_| {
         count = count.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -223,7 +225,8 @@ fn a_key_that_is_to_follow_is_taken_back_by_importing_the_present_one() {
 // GET VPN row 202
 #[test]
 fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_everywhere() {
-    // The key, the rekey that tells of it, its end, the rekey after which it signs, its end.
+    // A rotation takes five log entries: the key import, the announcing rekey and its `Delivered`
+    // entry, and the activating rekey and its `Delivered` entry.
     for entries in 0..=5 {
         let mut world = World::new(3, 100);
         world.put_policy(&policy()).expect("accepted");

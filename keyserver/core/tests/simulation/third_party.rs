@@ -1,4 +1,5 @@
-//! Third-party members: G-IKEv2 is all they understand, without our private attributes.
+//! Tests of third-party members, which support standard G-IKEv2 but not getvpn's private
+//! attributes.
 
 use crds::policy::{AntiReplay, Encapsulation, GroupPolicy};
 use gikev2::crypto::SignatureAlgorithm;
@@ -10,7 +11,7 @@ use keyserver_core::audit::{AuditEvent, RefusalCause};
 
 use super::world::{Member, World, multicast, policy};
 
-/// A policy that G-IKEv2 can say all of.
+/// Returns a policy that standard G-IKEv2 can fully express.
 fn plain() -> GroupPolicy {
     let mut plain = policy();
     plain.rekey.transport = multicast();
@@ -21,7 +22,8 @@ fn plain() -> GroupPolicy {
     plain
 }
 
-/// Why a third-party member may not join a group, if it may not.
+/// Registers a third-party member and returns the rejection cause, or `None` if the member was
+/// admitted.
 fn refused(policy: &GroupPolicy, capabilities: &[Proposal]) -> Option<RefusalCause> {
     let mut world = World::new(1, 31);
     world.put_policy(policy).expect("accepted");

@@ -10,17 +10,19 @@ use keyserver_core::server::{AdminError, AdminRequest, Role};
 
 use crate::world::{GROUP, GROUP_ID, Member, World, policy};
 
-/// Longer than a change of the primary takes.
+/// A wait that is longer than a normal failover, after which a key server treats the quorum as
+/// lost.
 const LOST: Duration = Duration::from_secs(6);
 
-/// Traffic keys of the group as a node knows them.
+/// Returns the SPIs of the group's traffic keys on key server `node`.
 fn keys_at(world: &World, node: usize) -> Vec<u32> {
     let state = world.nodes[node].server.state();
     let group = state.group(GROUP_ID).expect("the group");
     group.associations.keys().map(|key| key.spi.0).collect()
 }
 
-/// Five key servers with five members, of which the last two have been alone for a while.
+/// Creates a simulation with five key servers and five members, in which the last two key servers
+/// are partitioned and have lost the quorum.
 fn split(seed: u64) -> World {
     let mut world = World::new(5, seed);
     world.put_policy(&policy()).expect("accepted");
@@ -31,7 +33,8 @@ fn split(seed: u64) -> World {
     world
 }
 
-/// Who just asked is turned away and comes back, as members do when no other key server helped them.
+/// Asserts that the member's pending attempt is rejected, then retries it, as a member does when no
+/// other key server accepts it.
 fn come_back(world: &mut World, number: u8, node: usize) {
     world.settle();
     let refusal = world.member(number).refusal;
@@ -58,7 +61,8 @@ fn a_minority_registers_members_with_the_keys_that_are_committed_and_makes_none(
     let told = world.nodes[3].server.group_status(now, GROUP);
     assert_eq!(told.map(|status| status.members_without_quorum), Some(1));
 
-    // Three lives of a key later the majority has new ones, and the minority the old ones and nobody to give them to.
+    // After three key lifetimes, the majority has new keys. The minority only has expired keys and
+    // must reject registrations.
     let rekeys = world.rekeys().len();
     world.advance(Duration::from_secs(60));
     assert!(world.rekeys().len() >= rekeys + 3);
@@ -68,7 +72,8 @@ fn a_minority_registers_members_with_the_keys_that_are_committed_and_makes_none(
     come_back(&mut world, 7, 4);
     assert_eq!(world.member(7).refusal, Some(Refusal::RegistrationFailed));
 
-    // Together again, the key server ends the IKE SA, which has the member register again.
+    // After the partition heals, the key server deletes the IKE SA, which makes the member
+    // re-register.
     world.reunite();
     world.advance(Duration::from_secs(1));
     world.add(Member::new(7), 4);
@@ -112,7 +117,7 @@ fn no_sender_id_is_granted_twice_with_a_key_whatever_happens_to_key_servers() {
         match round % 5 {
             0 => world.cut_off(&[1, 2]),
             2 => {
-                // What the process knew of its Sender-IDs is gone.
+                // A restart loses the record of which reserved Sender-IDs were granted.
                 world.kill(node);
                 world.restart(node);
                 world.cut_off(&[node]);
@@ -123,7 +128,7 @@ fn no_sender_id_is_granted_twice_with_a_key_whatever_happens_to_key_servers() {
         if round == 70 {
             let mut changed = policy.clone();
             changed.sender_id_bits = 16;
-            // A new epoch, of which the one that is cut off hears nothing yet.
+            // Start a new epoch that the partitioned key server does not see yet.
             world.cut_off(&[1]);
             world.put_policy(&changed).expect("accepted");
         }
@@ -171,7 +176,7 @@ fn an_eviction_on_the_other_side_holds_against_a_member_of_the_minority() {
     world.register_again(2, 3);
     world.settle();
     assert_eq!(world.member(2).refusal, Some(Refusal::AuthorizationFailed));
-    // Evicted before the split, nobody comes in by the minority either.
+    // The minority also rejects a member that was evicted before the partition.
     world.cut_off(&[3, 4]);
     world.advance(LOST);
     world.register_again(2, 4);
@@ -232,7 +237,8 @@ fn whoever_wants_more_than_a_key_server_without_a_quorum_has_is_sent_to_another(
 fn a_key_server_that_starts_without_a_quorum_gives_nobody_keys_that_have_ended() {
     let mut world = split(97);
     world.kill(3);
-    // The last key that it knows has ended; its disk does not tell how long ago that was written.
+    // Let all keys on the stopped key server expire. Its stored state does not show how much time
+    // has passed.
     world.advance(Duration::from_secs(60));
     world.restart(3);
     world.cut_off(&[3]);
@@ -274,7 +280,7 @@ fn a_member_that_starts_again_and_again_leaves_room_for_others() {
     world.limits.ike_sas = 12;
     world.put_policy(&policy).expect("accepted");
     world.join(2);
-    // It starts again with the limit.
+    // Restart the key server so that the IKE SA limit takes effect.
     world.kill(2);
     world.restart(2);
     world.advance(Duration::from_secs(5));
@@ -298,7 +304,7 @@ fn a_member_that_registers_without_end_does_not_use_up_what_is_set_aside() {
     let mut world = split(100);
     world.add(Member::new(6), 3);
     world.settle();
-    // Each time it is turned away once before it is let in.
+    // Each degraded registration takes two attempts, because the first attempt is always rejected.
     for _ in 0..40 {
         world.register_again(6, 3);
         world.settle();
@@ -315,7 +321,7 @@ fn two_to_eight_key_servers_survive_the_loss_of_one() {
         world.advance(Duration::from_secs(5));
         world.kill(0);
         if count == 2 {
-            // One of two votes: without it there is no quorum.
+            // A cluster of two loses its quorum when the primary fails.
             world.leader = None;
             world.cut_off(&[1]);
         } else {

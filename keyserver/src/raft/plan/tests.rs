@@ -1,4 +1,4 @@
-//! Membership, step by step.
+//! Tests of membership change planning.
 
 use super::*;
 
@@ -20,7 +20,8 @@ fn hello(id: NodeId, name: &str) -> Hello {
     }
 }
 
-/// Key servers ks-1 to ks-n with equal node identities, `voters` of them voting, all well.
+/// Returns a healthy cluster of `count` key servers in which `ks-N` has node ID N and the first
+/// `voters` nodes vote.
 fn healthy(count: u64, voters: u64) -> View {
     View {
         own: 1,
@@ -110,7 +111,7 @@ fn an_unfinished_change_is_finished_first() {
     assert_eq!(next_step(&view), Some(Step::FinishJoint));
 }
 
-/// Takes `step` as the consensus would.
+/// Applies `step` to `view` as Raft would.
 fn take(view: &mut View, step: Step) {
     match step {
         Step::Voters(voters) => view.voters = voters,
@@ -171,7 +172,7 @@ fn the_memory_of_removals_outlives_a_change_of_the_leader() {
     assert_eq!(step, Step::Retire(retired.clone()));
     take(&mut view, step);
     assert_eq!(next_step(&view), None);
-    // Its description keeps it, too.
+    // Updating the leader's node metadata also preserves the list.
     view.answers[0].node.priority = 50;
     match next_step(&view) {
         Some(Step::Describe(1, described)) => assert_eq!(described.retired, retired),

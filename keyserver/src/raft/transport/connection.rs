@@ -1,7 +1,8 @@
-//! One TLS connection to a peer, shared by concurrent requests.
+//! A TLS connection to a peer that multiplexes concurrent requests.
 //!
-//! Answers may come in any order; each request waits only for its own. A peer that stays silent
-//! for [`SILENCE`] while requests wait is given up, so that a healed network is used again soon.
+//! Responses may arrive in any order. If requests are pending and the peer sends no response for
+//! [`UNRESPONSIVE_TIMEOUT`], the connection is closed, so that it is re-established soon after a
+//! network partition heals.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,36 +21,36 @@ use super::meter::Meter;
 use crate::raft_types::NodeId;
 use crate::storage::Identity;
 
-/// How long a peer may leave requests without any answer before the connection is closed.
+/// How long requests may be pending without any response before the connection is closed.
 const SILENCE: Duration = Duration::from_millis(1500);
 const QUEUE: usize = 128;
 
-/// Why a request got no answer.
+/// The failure of a request to a peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
-    /// No connection; nothing was sent.
+    /// There is no connection, so the request was not sent.
     #[error("not connected: {0}")]
     Unreachable(String),
-    /// No answer in time; the peer may have acted.
+    /// No response arrived in time. The peer may have processed the request.
     #[error("no answer within {} ms", .0.as_millis())]
     TimedOut(Duration),
-    /// The connection ended before the answer; the peer may have acted.
+    /// The connection closed before the response arrived. The peer may have processed the request.
     #[error("the connection was closed: {0}")]
     Closed(String),
-    /// The peer refused to handle it.
+    /// The peer rejected the request.
     #[error("refused: {0}")]
     Refused(Refusal),
 }
 
-/// Prepares the socket of a connection between key servers. Latency matters more than packets. A peer that has gone without a
-/// word is noticed within half a minute: until then it holds a place.
+/// Enables `TCP_NODELAY` for low latency, and TCP keepalive and a user timeout to detect a dead
+/// peer within 30 s. A dead peer occupies a connection slot until it is detected.
 pub(crate) fn prepare(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new()
         .with_time(Duration::from_secs(10))
         .with_interval(Duration::from_secs(5))
         .with_retries(3);
-    // Without any of them the connection works all the same.
+    // Ignore errors, because the connection also works without these socket options.
     let _ = stream.set_nodelay(true);
     let _ = socket.set_tcp_keepalive(&probes);
     let _ = socket.set_tcp_user_timeout(Some(Duration::from_secs(25)));
@@ -57,7 +58,7 @@ pub(crate) fn prepare(stream: &TcpStream) {
 
 type Waiting = HashMap<u64, oneshot::Sender<Result<Answer, Refusal>>>;
 
-/// An established connection; it ends when dropped or when the peer closes it.
+/// An established connection to a peer. It is closed on drop, or by the peer.
 pub(crate) struct Connection {
     queue: mpsc::Sender<Zeroizing<Vec<u8>>>,
     shared: Arc<Shared>,
@@ -66,17 +67,18 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Shared {
     waiting: Mutex<Waiting>,
-    /// Since when at least one request waits and nothing came.
+    /// Time at which the first request since the last response was sent.
     silent_since: Mutex<Option<Instant>>,
-    /// The peer wants another connection in the place of this one.
+    /// Notified when the peer requests a replacement connection.
     renewal: Notify,
     closed: watch::Sender<Option<String>>,
-    /// How many requests were made. They are numbered from 1.
+    /// ID of the most recent request. IDs start at 1.
     requests: AtomicU64,
 }
 
 impl Connection {
-    /// Runs the two directions of `stream` in tasks of their own; `meter` counts the messages of both.
+    /// Spawns a task that reads and writes frames on `stream`. `counter` counts the messages in
+    /// both directions.
     pub(super) fn start<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         stream: S,
         meter: Arc<Meter>,
@@ -105,7 +107,7 @@ impl Connection {
         Self { queue, shared }
     }
 
-    /// Completes when the connection is closed, with the reason.
+    /// Waits until the connection is closed and returns the reason.
     pub(crate) async fn closed(&self) -> String {
         let mut closed = self.shared.closed.subscribe();
         match closed.wait_for(Option::is_some).await {
@@ -114,17 +116,17 @@ impl Connection {
         }
     }
 
-    /// Completes when the peer asked for another connection in the place of this one.
+    /// Waits until the peer requests a replacement connection.
     pub(crate) async fn renewal_asked(&self) {
         self.shared.renewal.notified().await;
     }
 
-    /// Closes the connection, whatever is under way.
+    /// Closes the connection and fails all pending requests.
     pub(crate) fn close(&self, why: &str) {
         self.shared.close(why.to_owned());
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(crate) async fn call(
         &self,
         own: Identity,
@@ -173,12 +175,13 @@ async fn receive<R: AsyncRead + Unpin>(
             Body::Answer(answer) => {
                 *lock(&shared.silent_since) = None;
                 if let Some(waiting) = lock(&shared.waiting).remove(&frame.id) {
-                    // A caller that gave up needs no answer.
+                    // The send fails only if the caller has stopped waiting for the response.
                     drop(waiting.send(*answer));
                 }
             }
             Body::Renew => shared.renewal.notify_one(),
-            // A peer answers here; requests come on connections it makes itself.
+            // Ignore requests on an outgoing connection. Peers send requests on the connections
+            // that they open.
             Body::Request(_) => {}
         }
     }
@@ -208,7 +211,7 @@ impl Shared {
     }
 }
 
-/// Forgets a request whose caller gave up.
+/// Drop guard that removes a request from the pending map when its caller stops waiting.
 struct Forget<'a> {
     shared: &'a Shared,
     id: u64,

@@ -1,7 +1,8 @@
-//! What travels between key servers: a length, a version, and one message.
+//! Wire format between key servers. A frame consists of a length, a version and one message.
 //!
-//! Every frame carries the incarnation and both node identities, so that a frame that reaches the
-//! wrong process, or one of another formation, is refused before it is understood.
+//! Every frame carries the cluster ID (incarnation) and the node IDs of the sender and the target.
+//! A frame that reaches the wrong node or another cluster is therefore rejected before it is
+//! processed.
 
 use std::time::Duration;
 
@@ -20,32 +21,34 @@ use crate::raft_types::{
 };
 use crate::storage::Identity;
 
-/// Version of this layout.
+/// Version of the frame format.
 pub(crate) const VERSION: u8 = 3;
-/// Longest frame accepted. Peers are authenticated before; this bounds mistakes.
+/// Maximum frame length in bytes. Peers are already authenticated, so this limit protects against
+/// bugs.
 pub(crate) const LONGEST: usize = 64 << 20;
-/// Memory is taken for so many octets of a frame first, and then for as many again as are there.
+/// Initial size of a frame's receive buffer in bytes. The buffer doubles each time it fills.
 const FIRST_STEP: usize = 64 << 10;
-/// How long a frame may take from its first octet to its last, either way. Who asked has given up long before.
+/// Maximum time to read or write one frame, from its first byte to its last. Requests time out much
+/// sooner.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A frame for whoever answers at the address.
+/// Wildcard target that addresses whichever node receives the frame.
 pub(crate) const ANYONE: NodeId = 0;
 
 /// One message with its envelope.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Frame {
-    /// Formation the sender belongs to, if it belongs to one.
+    /// ID of the sender's cluster, or `None` if the sender has not joined a cluster.
     pub(crate) incarnation: Option<Incarnation>,
     pub(crate) sender: NodeId,
-    /// Node that is meant, or [`ANYONE`].
+    /// ID of the destination node, or [`ANY_NODE`].
     pub(crate) target: NodeId,
-    /// Joins an answer to its request within one connection.
+    /// Request ID, which matches a response to its request within one connection.
     pub(crate) id: u64,
     pub(crate) body: Body,
 }
 
 impl Frame {
-    /// A message of the node `own`.
+    /// Creates a frame sent by the node with the given `identity`.
     pub(crate) fn new(own: Identity, target: NodeId, id: u64, body: Body) -> Self {
         Self {
             incarnation: own.incarnation,
@@ -57,19 +60,20 @@ impl Frame {
     }
 }
 
-/// A request or its answer, or word about the connection.
+/// The payload of a frame: a request, a response or a connection control message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Body {
     Request(Box<Request>),
     Answer(Box<Result<Answer, Refusal>>),
-    /// From the one that was connected to: this connection ends soon, make another one now.
+    /// Sent by the accepting side to request a replacement for a connection that will soon be
+    /// closed.
     Renew,
 }
 
-/// What one key server asks of another.
+/// A request from one key server to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Who are you? With what the sender says about itself.
+    /// Queries the peer's identity, optionally including the sender's own details.
     Hello(Option<Box<Introduction>>),
     Append(#[serde(with = "raft_layout")] AppendEntriesRequest<Types>),
     Vote(#[serde(with = "raft_layout")] VoteRequest<Types>),
@@ -79,13 +83,13 @@ pub(crate) enum Request {
     Propose(CommandOctets),
 }
 
-/// What a key server says about itself when it asks another one who it is.
+/// The sender's details, included in a hello request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     pub node: KeyServerNode,
-    /// Whether it has an empty log and wants to be taken in.
+    /// Whether the sender has an empty log and requests to join the cluster.
     pub newcomer: bool,
-    /// The keys that sign rekeys in the state it holds.
+    /// Fingerprints of the rekey signing keys in the sender's state.
     pub signing_keys: SigningKeys,
 }
 
@@ -96,7 +100,7 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// A zero octet that the frame has here: the length of a name, which is always empty.
+    /// Always zero. The wire format has a length byte here for a name that is always empty.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
@@ -104,7 +108,7 @@ pub(crate) struct SnapshotChunk {
     pub(crate) last: bool,
 }
 
-/// Answer to a [`Request`] of the same name.
+/// The response to the [`PeerRequest`] variant of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Hello(Hello),
@@ -112,73 +116,74 @@ pub(crate) enum Answer {
     Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
     TransferLeader(#[serde(with = "raft_layout")] TransferLeaderResponse<Types>),
-    /// Present for the last chunk.
+    /// Acknowledges a snapshot chunk. Only the last chunk's acknowledgement contains a response.
     Snapshot(#[serde(with = "raft_layout")] Option<SnapshotResponse<Types>>),
     Propose(Result<Applied, ProposalRefusal>),
 }
 
-/// Who answers at an address.
+/// The response to a hello request: the responding node's identity and cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub node_id: NodeId,
-    /// What it says about itself.
+    /// The node's name, addresses and priority.
     pub node: KeyServerNode,
-    /// Formation it belongs to.
+    /// ID of the node's cluster, or `None` if the node has not joined a cluster.
     pub incarnation: Option<Incarnation>,
-    /// Whether it has a log.
+    /// Whether the node's Raft log is initialized.
     pub initialised: bool,
-    /// Name of the key server that, by its configuration, forms the group.
+    /// Name of the key server that bootstraps the cluster, according to the responding node's
+    /// configuration.
     pub founder: String,
 }
 
-/// A command was committed and applied.
+/// The result of a command that was committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// Position in the log.
+    /// Log index of the command.
     pub index: u64,
-    /// What applying it gave.
+    /// Encoded result of applying the command.
     pub outcome: OutcomeOctets,
 }
 
-/// Why a forwarded command has no outcome.
+/// The failure of a command that was forwarded to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProposalRefusal {
-    /// The node does not lead; nothing was proposed.
+    /// The node is not the leader, so the command was not proposed.
     NotLeader,
     /// The command may or may not be committed later.
     Unknown(String),
 }
 
-/// Why a request was not handled.
+/// The reason a peer rejected a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The two nodes belong to different formations.
+    /// The two nodes belong to different clusters.
     #[error(
         "it belongs to incarnation {0}, not to ours: the data of two formations is never mixed"
     )]
     Incarnation(Incarnation),
-    /// A frame without an incarnation asks for more than hello.
+    /// A sender without a cluster ID sent a request other than hello.
     #[error("it takes nothing from a key server that belongs to no incarnation yet")]
     NoIncarnation,
-    /// Another data directory answers at this address.
+    /// The node at this address has a different node ID than the frame's target.
     #[error("node {0:016x} answers at this address; the expected one lost its volume or moved")]
     OtherNode(NodeId),
-    /// The sender was removed from the group on purpose.
+    /// An administrator removed the sender from the cluster.
     #[error(
         "this key server was removed from the group; delete it, or empty its dataDirectory to let it join again"
     )]
     Removed,
     #[error("its consensus has stopped: {0}")]
     Stopped(String),
-    /// A snapshot chunk does not continue what came before.
+    /// A snapshot chunk arrived out of sequence.
     #[error("the snapshot transfer was interrupted")]
     SnapshotOrder,
-    /// It cannot store to which formation it belongs.
+    /// The peer failed to persist the cluster ID.
     #[error("its store refuses: {0}")]
     Store(String),
 }
 
-/// Why a connection cannot go on.
+/// An error reading or writing a frame, which closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("connection failed")]
@@ -195,7 +200,7 @@ pub(crate) enum FrameError {
     Layout(#[from] postcard::Error),
 }
 
-/// Encodes a frame with its length.
+/// Encodes a frame, including its length prefix.
 pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
     let body = Zeroizing::new(postcard::to_stdvec(frame)?);
     let length = body.len() + 1;
@@ -210,8 +215,10 @@ pub(crate) fn encode(frame: &Frame) -> Result<Zeroizing<Vec<u8>>, FrameError> {
     Ok(out)
 }
 
-/// Reads one frame, and tells how many octets it took. Before memory is taken for more of it, `admits` is asked for room for so
-/// many octets. Between two frames there may be any time.
+/// Reads one frame and returns it with its size on the wire.
+///
+/// Before the buffer grows, `reserve` is called with the number of additional bytes and may deny
+/// them. There is no timeout while waiting for a frame to start.
 pub(crate) async fn read<R: AsyncRead + Unpin>(
     reader: &mut R,
     admits: impl Fn(usize) -> bool,
@@ -244,7 +251,8 @@ async fn read_within<R: AsyncRead + Unpin>(
     }
 }
 
-/// `length` octets, with never more than twice the memory of those that are there.
+/// Reads `length` bytes. After the initial allocation, the buffer is at most twice the size of the
+/// data received so far.
 async fn arriving<R: AsyncRead + Unpin>(
     reader: &mut R,
     length: usize,
@@ -257,7 +265,8 @@ async fn arriving<R: AsyncRead + Unpin>(
         if !admits(next - here) {
             return Err(FrameError::TooMuch);
         }
-        // Not enlarged in place: that would leave a copy behind which nobody wipes.
+        // Copy into a new buffer, because reallocating would leave behind a copy that is never
+        // zeroized.
         let mut larger = Zeroizing::new(Vec::with_capacity(next));
         larger.extend_from_slice(&octets);
         larger.resize(next, 0);
@@ -309,7 +318,7 @@ mod tests {
         }
     }
 
-    /// One of each message.
+    /// Returns a sample of every message type.
     fn one_of_each() -> Vec<Body> {
         let position = |index| {
             LogId::new(
@@ -474,7 +483,7 @@ mod tests {
             }
             theirs.write_all(&octets).await.expect("written");
         };
-        // No time at all is enough for what is there.
+        // A zero timeout is enough when the whole frame arrives at once.
         let reading = read_within(Duration::ZERO, &mut ours, |_| true);
         let (whole, ()) = tokio::join!(reading, later);
         assert!(whole.is_ok(), "{whole:?}");

@@ -1,11 +1,11 @@
-//! Counts what key servers say to each other.
+//! Per-peer message and byte counters of the Raft transport.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use runtime::lock;
 
-/// Messages between this key server and another one, and their octets.
+/// Numbers of messages and bytes exchanged with one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Exchanged {
     pub messages_sent: u64,
@@ -14,19 +14,19 @@ pub struct Exchanged {
     pub octets_received: u64,
 }
 
-/// Counts the messages of one peer.
+/// Message and byte counters for one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Meter(Mutex<Exchanged>);
 
 impl Meter {
-    /// A message of so many octets went out.
+    /// Records a sent message of the given size.
     pub(crate) fn sent(&self, octets: usize) {
         let mut exchanged = lock(&self.0);
         exchanged.messages_sent += 1;
         exchanged.octets_sent += octets as u64;
     }
 
-    /// A message of so many octets came in.
+    /// Records a received message of the given size.
     pub(crate) fn received(&self, octets: usize) {
         let mut exchanged = lock(&self.0);
         exchanged.messages_received += 1;
@@ -34,21 +34,22 @@ impl Meter {
     }
 }
 
-/// Counts the messages of every peer by its address, whoever of the two connected; clones share it.
+/// Traffic counters by peer address, covering both incoming and outgoing connections. Clones share
+/// the counters.
 #[derive(Clone, Debug, Default)]
 pub struct Meters {
     by_address: Arc<Mutex<HashMap<String, Arc<Meter>>>>,
 }
 
 impl Meters {
-    /// What was exchanged with the key server at `address` since this one started.
+    /// Returns the traffic exchanged with the peer at `address` since this process started.
     pub fn exchanged(&self, address: &str) -> Exchanged {
         let meters = lock(&self.by_address);
         let meter = meters.get(address);
         meter.map(|meter| *lock(&meter.0)).unwrap_or_default()
     }
 
-    /// What counts the messages of the key server at `address`.
+    /// Returns the counter for the peer at `address`, creating it if necessary.
     pub(crate) fn of(&self, address: &str) -> Arc<Meter> {
         let mut meters = lock(&self.by_address);
         meters.entry(address.to_owned()).or_default().clone()

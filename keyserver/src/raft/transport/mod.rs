@@ -1,4 +1,5 @@
-//! Messages between key servers: mutual TLS, length-prefixed frames, separate lanes.
+//! Raft transport between key servers: length-prefixed frames over mutual TLS, with a separate
+//! connection per traffic class.
 
 pub(super) mod connection;
 pub(super) mod frame;

@@ -1,4 +1,4 @@
-//! openraft's network over [`Peers`].
+//! Implements openraft's network traits on top of [`Peers`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -26,10 +26,11 @@ use crate::raft_types::{
 
 const CHUNK: usize = 1 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A log append waits for the follower's disk; a slow disk must not look like a lost peer.
+/// Minimum timeout for a log append. An append waits for the follower's disk, and a slow disk must
+/// not be mistaken for a failed peer.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Makes a client for each peer.
+/// Factory that creates an openraft network client for each peer.
 #[derive(Clone)]
 pub struct Network {
     peers: Peers,
@@ -39,7 +40,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network of node `own` over `peers`. `heard` tells when the primary was last heard.
+    /// Creates the network for node `own_id`. `leader_contact` tracks the last message received
+    /// from the leader.
     pub fn new(
         peers: Peers,
         own: NodeId,
@@ -77,7 +79,7 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// Speaks with one peer for openraft.
+/// openraft RPC client for one peer.
 pub struct Client {
     network: Network,
     target: NodeId,
@@ -107,7 +109,8 @@ impl Client {
                 timeout,
             }),
             CallError::Closed(_) => RPCError::Network(NetworkError::new(&error)),
-            // Nothing can be gained by asking again at once.
+            // Report `Unreachable` so that openraft backs off, because an immediate retry would
+            // fail too.
             CallError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
             CallError::Refused(ref refusal) => {
                 self.network

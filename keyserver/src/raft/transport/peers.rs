@@ -1,6 +1,6 @@
-//! Persistent connections to the other key servers, one per peer and kind of traffic.
+//! Persistent connections to peers, one per peer and traffic class.
 //!
-//! Kinds are separate so that neither a snapshot nor a burst of log entries delays a heartbeat.
+//! Separate connections keep snapshots and bursts of log entries from delaying heartbeats.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -22,27 +22,28 @@ use crate::messages;
 use crate::raft_types::NodeId;
 use crate::storage::Store;
 
-/// All connections this key server makes; clones share them.
+/// Pool of outgoing connections to other key servers. Clones share the pool.
 #[derive(Clone)]
 pub struct Peers(Arc<Shared>);
 
 struct Shared {
     store: Store,
     tls: watch::Receiver<Arc<ClientConfig>>,
-    /// Counts connections that were replaced before their end.
+    /// Counter of connections that were replaced before they expired.
     renewed: Counter,
     meters: Meters,
     sightings: Sightings,
-    /// What this key server tells about itself.
+    /// This key server's details, sent in hello requests.
     introduction: Mutex<Option<Introduction>>,
-    /// What was last said of each peer that refused, so that it is said once.
+    /// Last rejection logged for each peer, used to suppress duplicate log lines.
     refusals: Mutex<HashMap<String, String>>,
     links: Mutex<HashMap<(String, Lane), PersistentConnection>>,
 }
 
 impl Peers {
-    /// Connections that speak for `store` and prove themselves with what `tls` holds when they are
-    /// made. `renewed` counts those that took the place of one that still worked.
+    /// Creates a pool that sends frames with the node identity of `store`. Each new connection uses
+    /// the current value of `tls`. `renewed` counts connections that were replaced while still
+    /// working.
     pub fn new(store: Store, tls: watch::Receiver<Arc<ClientConfig>>, renewed: Counter) -> Self {
         Self(Arc::new(Shared {
             store,
@@ -56,22 +57,23 @@ impl Peers {
         }))
     }
 
-    /// Counts what is said to and by each peer.
+    /// Returns the per-peer traffic counters.
     pub fn meters(&self) -> Meters {
         self.0.meters.clone()
     }
 
-    /// Where peers spoke from.
+    /// Returns the last observed source addresses of peers.
     pub(crate) fn sightings(&self) -> Sightings {
         self.0.sightings.clone()
     }
 
-    /// Tells this about this key server to every peer that is asked who it is.
+    /// Sets the details of this key server that are included in hello requests.
     pub fn introduce(&self, introduction: Introduction) {
         *lock(&self.0.introduction) = Some(introduction);
     }
 
-    /// Logs why `address` refuses to work with this key server, once for each reason.
+    /// Logs that the peer at `address` rejected this key server, unless the same reason was logged
+    /// last time.
     pub(crate) fn say_refused(&self, address: &str, refusal: &Refusal) {
         let words = refusal.to_string();
         let mut said = lock(&self.0.refusals);
@@ -81,7 +83,7 @@ impl Peers {
         }
     }
 
-    /// Asks who answers at `address`.
+    /// Queries the identity of the node at `address`.
     pub async fn hello(&self, address: &str, timeout: Duration) -> Result<Hello, CallError> {
         let introduction = lock(&self.0.introduction).clone();
         let request = Request::Hello(introduction.map(Box::new));
@@ -112,7 +114,8 @@ impl Peers {
     ) -> Result<Answer, CallError> {
         let started = runtime::clock::now();
         let mut state = self.link(address, lane);
-        // A first connection may still be under way; a failed one is reported at once.
+        // Wait for the first connection attempt to finish, but fail immediately if the connection
+        // is known to be down.
         let connected = state.wait_for(|state| !matches!(state, State::Connecting));
         let connection = match tokio::time::timeout(timeout, connected).await {
             Ok(Ok(state)) => match &*state {

@@ -1,11 +1,12 @@
-//! One connection to a peer that is kept up: made again when it ended, and replaced before it has to end.
+//! A connection to a peer that reconnects after a failure and is replaced before it expires.
 //!
-//! A connection is worth only what its certificates are worth. It ends with the peer's certificate, and another one
-//! takes its place while it still works (make before break) when the peer asks for that or when this key server's own
-//! credentials changed. Requests under way end on the connection they began on.
+//! A connection is closed when the peer's certificate expires. It is replaced while still working
+//! (make before break) when the peer requests that or the local credentials change. Pending
+//! requests complete on the old connection.
 //!
-//! Files with credentials reach key servers at different times. Until all have them, new connections may fail: the old
-//! one goes on for [`PATIENCE`].
+//! New credential files reach the key servers at different times, and new connections may fail
+//! until all key servers have them. The old connection therefore stays in use for up to
+//! [`CREDENTIAL_GRACE_PERIOD`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ use super::reach::reach;
 use super::resolver::Resolver;
 use crate::{certificates, messages};
 
-/// Kind of traffic with a connection of its own.
+/// A class of Raft traffic that has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Votes, heartbeats, leadership transfer, hello.
@@ -35,15 +36,15 @@ pub(crate) enum Lane {
     Proposals,
 }
 
-/// How long the look-up of a name, the connection and its handshake may take together.
+/// Combined timeout for the DNS lookup, TCP connect and TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How long a connection goes on that was made under credentials which were replaced since. Kubernetes may take two
-/// minutes to bring a Secret to every node.
+/// How long a connection may stay open after the credentials it was established with are replaced.
+/// Kubernetes can take two minutes to propagate a Secret to every node.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
 
-/// Whether requests can be made.
+/// The state of a persistent connection.
 #[derive(Clone)]
 pub(super) enum State {
     Connecting,
@@ -51,15 +52,17 @@ pub(super) enum State {
     Down(String),
 }
 
-/// The connection for one kind of traffic with one peer. It ends when dropped.
+/// An automatically reconnecting connection to one peer for one traffic class. It is closed on
+/// drop.
 pub(super) struct PersistentConnection {
     pub(super) state: watch::Receiver<State>,
     keeper: JoinHandle<()>,
 }
 
 impl PersistentConnection {
-    /// Connects to `address`, found by `resolver`, and stays connected, with the credentials that `tls` holds at the time. `renewed` counts
-    /// connections that took the place of one that still worked, `meter` what is said on all of them.
+    /// Spawns a task that stays connected to `address`, using `resolver` and the current
+    /// credentials in `tls`. `renewed` counts connections that were replaced while still working,
+    /// and `counter` counts the traffic.
     pub(super) fn start(
         address: &str,
         lane: Lane,
@@ -93,7 +96,8 @@ impl Drop for PersistentConnection {
     }
 }
 
-/// A connection, and when it has to end: with the certificate that the peer proved itself with, or before.
+/// An authenticated connection and its deadline, which is no later than the expiry of the peer's
+/// certificate.
 struct Proven {
     connection: Arc<Connection>,
     ends: Instant,
@@ -108,7 +112,8 @@ struct Keeper {
     state: watch::Sender<State>,
     resolver: Resolver,
     pause: Duration,
-    /// What the log says last: one lane speaks for all, and only when something changes.
+    /// The reachability that was last logged. Only the control channel logs it, and only on a
+    /// change.
     said: Option<bool>,
 }
 
@@ -125,7 +130,8 @@ impl Keeper {
         }
     }
 
-    /// Keeps up a connection and those that take its place, until one ends; why it did.
+    /// Publishes `current` and replaces it whenever renewal is needed. Returns the reason when a
+    /// connection closes without a replacement.
     async fn hold(&mut self, mut current: Proven) -> String {
         loop {
             self.pause = FIRST_PAUSE;
@@ -150,7 +156,7 @@ impl Keeper {
         }
     }
 
-    /// Connects, however many attempts it takes.
+    /// Retries with backoff until a connection is established.
     async fn connect_at_last(&mut self) -> Proven {
         let mut said = false;
         loop {
@@ -167,7 +173,8 @@ impl Keeper {
         }
     }
 
-    /// Connects to one of the addresses the name has now: pods keep their names and change their addresses.
+    /// Resolves the peer's name and connects. The name is resolved on every attempt because a pod's
+    /// IP address can change.
     async fn connect(&mut self) -> Result<Proven, String> {
         let limit = CONNECT_TIMEOUT.as_millis();
         match tokio::time::timeout(CONNECT_TIMEOUT, self.handshake()).await {
@@ -176,7 +183,8 @@ impl Keeper {
         }
     }
 
-    /// The certificate must be for the name in the address.
+    /// Opens a TLS connection and verifies the peer's certificate against the host name in the
+    /// address.
     async fn handshake(&mut self) -> std::io::Result<Proven> {
         let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
         let host = certificates::host_of(&self.address).to_owned();
@@ -189,7 +197,8 @@ impl Keeper {
         Ok(Proven { connection, ends })
     }
 
-    /// Half fixed, half random, so that key servers that start together do not stay in step.
+    /// Sleeps for 50% to 100% of the current backoff, then doubles the backoff. The jitter
+    /// desynchronizes key servers that start together.
     async fn rest(&mut self) {
         let jitter = u32::from(runtime::entropy::bytes::<1>()[0]);
         tokio::time::sleep(self.pause / 2 + self.pause * jitter / 512).await;
@@ -209,7 +218,7 @@ impl Keeper {
     }
 }
 
-/// Completes when a connection is closed or has to be; why.
+/// Waits until the connection closes or expires, and returns the reason.
 async fn end_of(proven: &Proven) -> String {
     tokio::select! {
         why = proven.connection.closed() => why,
@@ -221,10 +230,10 @@ async fn end_of(proven: &Proven) -> String {
     }
 }
 
-/// Completes when there are other credentials.
+/// Waits until the credentials are replaced.
 pub(crate) async fn changed<T>(credentials: &mut watch::Receiver<T>) {
     if credentials.changed().await.is_err() {
-        // Nobody can replace them any more.
+        // The sender was dropped, so the credentials can never change again.
         std::future::pending().await
     }
 }

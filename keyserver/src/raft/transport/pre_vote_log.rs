@@ -1,8 +1,8 @@
-//! Says in the log how a silent primary is asked before another one is elected.
+//! Logs the pre-vote round that precedes an election.
 //!
-//! Who hears nothing from the primary asks every voter, the primary among them, whether it would vote for another one
-//! (Pre-Vote). One that lives says no, and so do those that hear it. Only when a majority hears nothing either, an
-//! election follows.
+//! A node that stops receiving heartbeats sends a pre-vote request to every voter, including the
+//! primary. A live primary rejects the request, as does every voter that still receives its
+//! heartbeats. An election starts only if a majority grants the pre-vote.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,30 +15,30 @@ use tokio::sync::watch;
 use crate::messages;
 use crate::raft_types::{KeyServerNode, NodeId};
 
-/// A sign of life from the primary.
+/// The time and sender of a message received from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heard {
     pub at: Instant,
     pub leader: NodeId,
 }
 
-/// What is asked while the primary is silent; clones share it.
+/// Logger for the pre-votes sent while the primary is unresponsive. Clones share the state.
 #[derive(Clone)]
 pub(super) struct PreVoteLog {
     heard: watch::Receiver<Option<Heard>>,
     round: Arc<Mutex<Option<Round>>>,
 }
 
-/// Questions about one silence.
+/// The pre-votes sent since the last message from the leader.
 struct Round {
     silence: Heard,
-    /// Who was asked, and what it said if it answered.
+    /// Whether each queried peer granted the pre-vote, by name. `None` means no response.
     asked: BTreeMap<String, Option<bool>>,
     elects: bool,
 }
 
 impl PreVoteLog {
-    /// A log about the primary that `heard` tells of.
+    /// Creates a logger that reads the last message from the primary from `leader_contact`.
     pub(super) fn new(heard: watch::Receiver<Option<Heard>>) -> Self {
         Self {
             heard,
@@ -46,9 +46,9 @@ impl PreVoteLog {
         }
     }
 
-    /// The key server `node` is being asked. Each is named once for each silence.
+    /// Records a pre-vote request to `node`. Each peer is logged once per primary outage.
     pub(super) fn asks(&self, target: NodeId, node: &KeyServerNode) {
-        // At the first election nobody is missed.
+        // Before the first election there is no primary whose absence could be logged.
         let Some(silence) = *self.heard.borrow() else {
             return;
         };
@@ -77,7 +77,7 @@ impl PreVoteLog {
         }
     }
 
-    /// The key server `name` answered; `votes` says whether it would vote for another primary.
+    /// Records whether the key server `name` granted the pre-vote.
     pub(super) fn answered(&self, name: &str, votes: bool) {
         if let Some(round) = &mut *lock(&self.round)
             && let Some(answer) = round.asked.get_mut(name)
@@ -86,7 +86,7 @@ impl PreVoteLog {
         }
     }
 
-    /// An election follows. It is told of once for each silence.
+    /// Logs the start of an election, once per primary outage.
     pub(super) fn elects(&self, term: u64) {
         let mut round = lock(&self.round);
         let Some(round) = round.as_mut().filter(|round| !round.elects) else {

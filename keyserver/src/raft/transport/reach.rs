@@ -1,4 +1,4 @@
-//! One of several addresses that answers.
+//! Connects to the first reachable address in a list (Happy Eyeballs).
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// How long one address is tried alone. Whoever is silent must not hide the others: an attempt ends by itself only after minutes.
+/// Delay before the next address is tried in parallel. An attempt to an unresponsive address takes
+/// minutes to fail and must not block the remaining addresses.
 const HEAD_START: Duration = Duration::from_millis(200);
 
-/// A connection to the first of `addresses` that answers. They are tried in order, each while those before it go on (as
-/// RFC 8305 §5 does it).
+/// Returns the first connection that succeeds. Attempts start in the order of `addresses` and run
+/// concurrently (RFC 8305 §5).
 pub(super) async fn reach(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut left = addresses.iter().copied();
     let mut attempts = JoinSet::new();
@@ -38,7 +39,8 @@ mod tests {
     use super::super::persistent_connection::CONNECT_TIMEOUT;
     use super::*;
 
-    /// An address from which nothing comes: the kernel drops what it cannot queue. It stays so while the second value lives.
+    /// Returns an address at which connection attempts hang because the listen backlog is full.
+    /// This lasts until the second return value is dropped.
     async fn silent() -> (SocketAddr, impl Sized) {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket

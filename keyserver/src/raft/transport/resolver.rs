@@ -1,4 +1,4 @@
-//! Resolves a peer's name again for each attempt to connect, one look-up at a time.
+//! Resolves a peer's host name for every connection attempt, with at most one DNS lookup in flight.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -8,23 +8,25 @@ use tokio::task::JoinHandle;
 
 use super::sightings::Sightings;
 
-/// How long a name server may take when another way to the address is known.
+/// Timeout for a DNS lookup when the peer's last observed address is available as a fallback.
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// Looks one `host:port` up.
+/// DNS resolver for one `host:port`.
 ///
-/// A look-up that outlives the attempt it was for goes on and serves the next attempt: a name
-/// server that does not answer never piles up threads.
+/// A lookup that outlives its connection attempt is reused by the next attempt, so an unresponsive
+/// DNS server cannot cause blocked threads to pile up.
 pub(crate) struct Resolver {
     address: String,
     sightings: Sightings,
-    /// Which address was tried first last time, where the two differ.
+    /// Whether the observed address was tried before the DNS results last time. The order
+    /// alternates while they disagree.
     seen_first: bool,
     under_way: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }
 
 impl Resolver {
-    /// A resolver of `address`. While name servers know no address, it is the one in `sightings`.
+    /// Creates a resolver for `address` that falls back to `peer_addresses` when the DNS lookup
+    /// fails.
     pub(super) fn new(address: &str, sightings: Sightings) -> Self {
         Self {
             address: address.to_owned(),
@@ -34,15 +36,16 @@ impl Resolver {
         }
     }
 
-    /// Where the peer is now: at the addresses of the name, or where it was last heard from. Cancel-safe.
-    /// Fails when neither is known; the message names the name.
+    /// Returns the peer's addresses from DNS and its last observed source address. Fails with an
+    /// error that includes the host name if neither is available. Cancel-safe.
     pub(crate) async fn addresses(&mut self) -> io::Result<Vec<SocketAddr>> {
         let Some(seen) = self.sightings.address(&self.address) else {
             return self.look_up().await;
         };
         match tokio::time::timeout(PATIENCE, self.look_up()).await {
             Ok(Ok(mut addresses)) => {
-                // Name servers keep the address of before for a while, too; or the peer has not spoken since it moved.
+                // Either the DNS cache or the observed address is stale, so alternate which is
+                // tried first.
                 if !addresses.contains(&seen) {
                     self.seen_first = !self.seen_first;
                     let place = if self.seen_first { 0 } else { addresses.len() };
@@ -54,10 +57,10 @@ impl Resolver {
         }
     }
 
-    /// The addresses the name has now. Cancel-safe.
-    /// Fails when the name is not known (yet) or cannot be looked up; the message names it.
+    /// Resolves the host name through DNS. Fails with an error that includes the name if it does
+    /// not exist yet or the lookup fails. Cancel-safe.
     async fn look_up(&mut self) -> io::Result<Vec<SocketAddr>> {
-        // An address is its own answer.
+        // An IP address literal needs no lookup.
         if let Ok(address) = self.address.parse() {
             return Ok(vec![address]);
         }

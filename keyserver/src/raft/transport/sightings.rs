@@ -1,8 +1,8 @@
-//! From which addresses other key servers spoke to this one.
+//! Tracks the source IP addresses of peers, as a fallback for DNS.
 //!
-//! Whoever asks for a name before there is one gets a "no" that name servers keep for seconds, some for half a minute. The
-//! key server of that name speaks up as soon as it runs, and is then found where it spoke from. Its certificate must be for
-//! the name whatever the address.
+//! DNS servers cache a negative response for up to 30 s if a name is queried before it exists. A
+//! key server contacts its peers as soon as it starts, so they can reach it at its source address
+//! in the meantime. Its certificate is still verified against the host name.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,15 +10,16 @@ use std::sync::{Arc, Mutex};
 
 use runtime::lock;
 
-/// Most names remembered; a group has at most eight key servers.
+/// Maximum number of tracked peers. A cluster has at most eight key servers.
 const MOST: usize = 16;
 
-/// Where key servers were last heard from, by `host:port` of their consensus endpoints. Clones share it.
+/// The last observed source IP address of each peer, keyed by its Raft `host:port`. Clones share
+/// the map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 
 impl Sightings {
-    /// The key server whose endpoint is `endpoint` spoke from `source`.
+    /// Records that the peer advertising `endpoint` connected from `source`.
     pub(crate) fn note(&self, endpoint: &str, source: IpAddr) {
         let mut seen = lock(&self.0);
         if seen.len() >= MOST && !seen.contains_key(endpoint) {
@@ -27,7 +28,7 @@ impl Sightings {
         seen.insert(endpoint.to_owned(), source.to_canonical());
     }
 
-    /// Where that endpoint should be.
+    /// Returns the peer's last observed IP address combined with the port of `endpoint`.
     pub(crate) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
         let seen = lock(&self.0);

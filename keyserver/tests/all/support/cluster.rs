@@ -1,4 +1,4 @@
-//! Key servers' consensus on loopback, with certificates of a test authority.
+//! An in-process Raft cluster on loopback, with certificates from a test CA.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,14 @@ use tokio::sync::watch;
 use super::ports::Ports;
 use super::{Journal, open};
 
-/// How long a test waits for anything. Long enough for a busy machine that looks for the primes of an RSA key.
+/// Timeout for every wait in the tests. It allows for RSA key generation on a busy host.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Times with which a busy machine is not taken for a dead primary: who leads changes only where a test sees to it. A
-/// primary that stands still for the longest election timeout takes its quorum for lost, so that is longer than a busy
-/// machine stands still. After the death of a primary nobody is elected for eleven seconds.
+/// Raft timing under which leadership changes only when a test causes it.
+///
+/// A primary that stalls for the maximum election timeout considers its quorum lost, so that
+/// timeout exceeds the stalls of a busy host. As a result, an election starts no sooner than eleven
+/// seconds after a primary dies.
 pub(crate) const PATIENT: Timing = Timing {
     heartbeat: Duration::from_millis(250),
     election_minimum: Duration::from_secs(5),
@@ -33,14 +35,14 @@ pub(crate) const PATIENT: Timing = Timing {
     connection_lifetime: Duration::from_secs(86_400),
 };
 
-/// A certificate authority of one test.
+/// A certificate authority for one test.
 pub(crate) struct Authority {
     directory: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Makes an authority whose files go to `directory`.
+    /// Creates a CA that writes its files to `directory`.
     pub(crate) fn new(directory: &Path) -> Self {
         let key = KeyPair::generate().expect("key");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
@@ -54,12 +56,12 @@ impl Authority {
         }
     }
 
-    /// Credentials for a process at 127.0.0.1.
+    /// Issues a certificate for 127.0.0.1, `localhost` and `name`, valid for one day.
     pub(crate) fn issue(&self, name: &str) -> TlsFiles {
         self.issue_for(name, Duration::from_secs(86_400))
     }
 
-    /// The same with a certificate that ends after `life`, to the second.
+    /// Issues a certificate that expires after `validity`, with a resolution of one second.
     pub(crate) fn issue_for(&self, name: &str, life: Duration) -> TlsFiles {
         let names = ["127.0.0.1", "localhost", name].map(str::to_owned);
         let mut params = CertificateParams::new(names).expect("parameters");
@@ -67,14 +69,15 @@ impl Authority {
         self.sign(name, &params)
     }
 
-    /// Credentials with which nobody can be a server, as administrators have them.
+    /// Issues a client-only certificate, like an administrator's.
     pub(crate) fn issue_for_client(&self, name: &str) -> TlsFiles {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.sign(name, &params)
     }
 
-    /// Issues a client certificate whose subject has these attributes, in the order of `openssl req -subj`.
+    /// Issues a client certificate whose subject has these attributes, in the order of
+    /// `openssl req -subj`.
     pub(crate) fn issue_with_subject(&self, name: &str, subject: [(DnType, &str); 3]) -> TlsFiles {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.distinguished_name = DistinguishedName::new();
@@ -106,13 +109,13 @@ impl Authority {
 pub(crate) struct Node {
     pub(crate) consensus: Consensus<Journal>,
     pub(crate) journal: Journal,
-    /// What its configuration says.
+    /// Sender that simulates a configuration reload.
     pub(crate) roster: watch::Sender<Roster>,
-    /// What it counts as refused.
+    /// Counter of rejected peer connections and messages.
     pub(crate) refused: Counter,
-    /// Its connections that were replaced before their end.
+    /// Counter of connections that were replaced before they expired.
     pub(crate) renewed: Counter,
-    /// What it proves itself with, to those who connect and where it connects.
+    /// Senders that replace the node's server and client TLS configurations.
     pub(crate) credentials: (
         watch::Sender<Arc<ServerConfig>>,
         watch::Sender<Arc<ClientConfig>>,
@@ -130,45 +133,47 @@ impl Node {
     }
 }
 
-/// What a process shows with `files` to those who connect.
+/// Builds a TLS server configuration from `files`.
 pub(crate) fn server_tls(files: &TlsFiles) -> Arc<ServerConfig> {
     Arc::new(runtime::tls::server(files).expect("server credentials"))
 }
 
-/// What it shows where it connects.
+/// Builds a TLS client configuration from `files`.
 pub(crate) fn client_tls(files: &TlsFiles) -> Arc<ClientConfig> {
     Arc::new(runtime::tls::client(files).expect("client credentials"))
 }
 
-/// A receiver of what never changes.
+/// Returns a `watch` receiver whose value never changes.
 pub(crate) fn fixed<T>(value: T) -> watch::Receiver<T> {
     watch::channel(value).1
 }
 
-/// Key servers ks-0, ks-1, ... of one test.
+/// A test cluster of key servers named ks-0, ks-1, and so on.
 pub(crate) struct Cluster {
     _home: tempfile::TempDir,
     home: PathBuf,
     authority: Authority,
     timing: Timing,
-    /// How many of them the configuration of one that starts names.
+    /// Number of key servers listed in the configuration of a newly started node.
     pub(crate) configured: usize,
     pub(crate) priorities: Vec<u8>,
-    /// Where each says that members register. Among equal priorities the highest of these leads.
+    /// Advertised IKE address of each key server. The highest address breaks ties between equal
+    /// priorities.
     pub(crate) ike_addresses: Vec<IpAddr>,
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) nodes: Vec<Option<Node>>,
-    /// Given back after those that listen there.
+    /// Port reservations. Declared last so that they are dropped after the nodes that listen on
+    /// them.
     _ports: Ports,
 }
 
 impl Cluster {
-    /// Starts `count` key servers with empty data directories and [`PATIENT`] times.
+    /// Starts `count` key servers with empty data directories and [`RELAXED_TIMING`].
     pub(crate) async fn start(count: usize) -> Self {
         Self::start_with(count, PATIENT).await
     }
 
-    /// Starts `count` key servers with other times.
+    /// Starts `count` key servers with the given Raft timing.
     pub(crate) async fn start_with(count: usize, timing: Timing) -> Self {
         let mut cluster = Self::prepare(count, timing);
         for index in 0..count {
@@ -177,7 +182,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts `count` key servers of these priorities.
+    /// Starts `count` key servers with the given priorities.
     pub(crate) async fn start_with_priorities(count: usize, priorities: Vec<u8>) -> Self {
         let mut cluster = Self::prepare(count, PATIENT);
         cluster.priorities = priorities;
@@ -187,7 +192,7 @@ impl Cluster {
         cluster
     }
 
-    /// Makes room for `count` key servers and starts none.
+    /// Allocates a directory, a CA and ports for `count` key servers without starting them.
     pub(crate) fn prepare(count: usize, timing: Timing) -> Self {
         let directory = tempfile::tempdir().expect("temporary directory");
         let home = directory.path().to_owned();
@@ -208,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// What the configuration of key server `index` says now.
+    /// Builds the current roster of key server `index`.
     pub(crate) fn roster(&self, index: usize) -> Roster {
         let priority = |index: usize| self.priorities[index];
         Roster {
@@ -230,33 +235,33 @@ impl Cluster {
         }
     }
 
-    /// The data directory of key server `index`.
+    /// Returns the data directory of key server `index`.
     pub(crate) fn directory(&self, index: usize) -> PathBuf {
         self.home.join(format!("ks-{index}"))
     }
 
-    /// Credentials from the cluster's own authority.
+    /// Issues a certificate from the cluster's CA.
     pub(crate) fn issue(&self, name: &str) -> TlsFiles {
         self.authority.issue(name)
     }
 
-    /// Credentials of an administrator from the cluster's own authority.
+    /// Issues an administrator's client-only certificate from the cluster's CA.
     pub(crate) fn issue_for_client(&self, name: &str) -> TlsFiles {
         self.authority.issue_for_client(name)
     }
 
-    /// Credentials from the cluster's own authority that end after `life`.
+    /// Issues a certificate from the cluster's CA that expires after `validity`.
     pub(crate) fn issue_for(&self, name: &str, life: Duration) -> TlsFiles {
         self.authority.issue_for(name, life)
     }
 
-    /// Starts key server `index` from its data directory, whatever is there.
+    /// Starts key server `index` with the current contents of its data directory.
     pub(crate) async fn spawn(&self, index: usize) -> Node {
         let files = self.authority.issue(&format!("ks-{index}"));
         self.spawn_with(index, &files).await
     }
 
-    /// The same with these credentials.
+    /// Starts key server `index` with the given TLS credentials.
     pub(crate) async fn spawn_with(&self, index: usize, files: &TlsFiles) -> Node {
         let journal = Journal::default();
         let (roster, current) = watch::channel(self.roster(index));
@@ -287,13 +292,13 @@ impl Cluster {
         }
     }
 
-    /// Starts key server `index` again.
+    /// Starts or restarts key server `index`.
     pub(crate) async fn restart(&mut self, index: usize) {
         let node = self.spawn(index).await;
         self.nodes[index] = Some(node);
     }
 
-    /// Ends key server `index` without a word to the others.
+    /// Stops key server `index` abruptly, without a leadership transfer.
     pub(crate) async fn kill(&mut self, index: usize) {
         let node = self.nodes[index].take().expect("it runs");
         node.consensus.links.raft.shutdown().await.expect("stops");
@@ -301,14 +306,15 @@ impl Cluster {
         self.released(index).await;
     }
 
-    /// Waits until the tasks of key server `index`, which was ended, have let go of its store and of its port.
+    /// Waits until the stopped key server `index` has released its store and its port.
     pub(crate) async fn released(&self, index: usize) {
         let lock = std::fs::File::open(self.directory(index).join("keyserver.lock")).expect("made");
         until("its tasks have let go of the store", || {
             lock.try_lock().ok()
         })
         .await;
-        // Closing the file is not enough while another test starts a process, which holds a copy of it for a moment.
+        // Unlock explicitly. A process that another test is spawning briefly inherits the file
+        // descriptor and would keep the lock held.
         lock.unlock().expect("held");
         until("its tasks have let go of the port", || {
             TcpListener::bind(self.addresses[index]).ok()
@@ -316,18 +322,18 @@ impl Cluster {
         .await;
     }
 
-    /// Key server `index`, which must run.
+    /// Returns key server `index`. Panics if it is not running.
     pub(crate) fn node(&self, index: usize) -> &Node {
         self.nodes[index].as_ref().expect("it runs")
     }
 
-    /// The running key servers.
+    /// Returns the running key servers with their indexes.
     pub(crate) fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
         let nodes = self.nodes.iter().enumerate();
         nodes.filter_map(|(index, node)| node.as_ref().map(|node| (index, node)))
     }
 
-    /// Waits until one key server is primary, and tells which.
+    /// Waits until a key server is primary and returns its index.
     pub(crate) async fn primary(&self) -> usize {
         until("a key server is primary", || {
             self.running()
@@ -360,7 +366,7 @@ impl Cluster {
     }
 }
 
-/// Waits until `check` gives something, for [`PATIENCE`] at most.
+/// Polls `check` until it returns a value. Panics after [`TEST_TIMEOUT`].
 pub(crate) async fn until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {

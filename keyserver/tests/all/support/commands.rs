@@ -1,17 +1,17 @@
-//! Numbered commands, so that a test sees which were applied and in what order.
+//! Numbered commands that let a test verify which commands were applied and in what order.
 
 use std::ops::Range;
 
 use super::cluster::Cluster;
 
-/// The commands of these numbers.
+/// Returns the commands with the numbers in `range`.
 pub(crate) fn commands(range: Range<u32>) -> Vec<Vec<u8>> {
     range
         .map(|number| format!("command {number}").into_bytes())
         .collect()
 }
 
-/// Has key server `at` propose the commands of these numbers, one after the other.
+/// Proposes the commands with the numbers in `range` on key server `at`, one at a time.
 pub(crate) async fn fill(cluster: &Cluster, at: usize, range: Range<u32>) {
     for number in range {
         let command = format!("command {number}");

@@ -1,4 +1,4 @@
-//! A group member on a real socket: registers, takes rekeys in, acknowledges them.
+//! A test group member on a real UDP socket that registers, and receives and acknowledges rekeys.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -21,33 +21,33 @@ pub(crate) struct Member {
     local: SocketAddr,
     initiator: Option<Initiator>,
     receiver: Option<Receiver>,
-    /// How often it registered.
+    /// Number of successful registrations.
     pub(crate) registrations: usize,
     /// Sender-IDs of the last registration.
     pub(crate) sender_ids: Vec<u32>,
     /// SPIs of the traffic keys of the last registration.
     pub(crate) spis: Vec<Spi>,
-    /// Keying material of these.
+    /// Keying material of the traffic keys from the last registration.
     pub(crate) keys: Vec<Secret>,
-    /// Message IDs of the rekeys it accepted.
+    /// Message IDs of the accepted rekeys.
     pub(crate) rekeys: Vec<u32>,
-    /// Where the last one came from.
+    /// Source address of the last accepted rekey.
     pub(crate) rekeyed_from: Option<SocketAddr>,
-    /// Whether a key server confirmed that it left.
+    /// Whether a key server confirmed that the member left the group.
     pub(crate) left: bool,
-    /// Why the last attempt failed.
+    /// Error from the last failed registration or rekey.
     pub(crate) failure: Option<String>,
-    /// How often it asks a key server.
+    /// Retransmission policy for requests to a key server.
     pub(crate) patience: RetransmissionPolicy,
 }
 
 impl Member {
-    /// A member that is not registered.
+    /// Creates an unregistered member on 127.0.0.1.
     pub(crate) async fn new() -> Self {
         Self::at(Ipv4Addr::LOCALHOST).await
     }
 
-    /// The same at an address of its own.
+    /// Creates an unregistered member on `address`.
     pub(crate) async fn at(address: Ipv4Addr) -> Self {
         let socket = UdpSocket::bind((address, 0)).await.expect("bound");
         Self {
@@ -102,7 +102,7 @@ impl Member {
             .is_some_and(|initiator| initiator.leave(now, &group, false, &mut entropy::fill))
     }
 
-    /// Works until `done`.
+    /// Processes datagrams and timers until `done` returns true.
     pub(crate) async fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
         let deadline = runtime::clock::now() + PATIENCE;
         let mut buffer = vec![0; 65_535];
@@ -229,7 +229,8 @@ impl Member {
 
     async fn flush(&mut self) {
         while let Some(transmit) = self.initiator.as_mut().and_then(Initiator::poll_transmit) {
-            // A key server that is down answers with an ICMP error; the attempt goes on.
+            // Ignore send errors. A key server that is down causes an ICMP error, and the initiator
+            // keeps retransmitting.
             let _ = self
                 .socket
                 .send_to(&transmit.payload, transmit.remote)

@@ -19,8 +19,8 @@ use keyserver::storage::{SealingKey, StorageError, Store};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
-/// Checks that what `measure` gives is below `limit`. A machine that is busy with something else may hold up one try, not
-/// each of four.
+/// Asserts that `measure` returns a duration below `limit`. Makes up to four attempts to tolerate a
+/// busy host.
 pub(crate) async fn within(limit: Duration, mut measure: impl AsyncFnMut() -> Duration) {
     let mut took = Vec::new();
     while took.len() < 4 {
@@ -34,7 +34,7 @@ pub(crate) async fn within(limit: Duration, mut measure: impl AsyncFnMut() -> Du
     panic!("longer than {limit:?} each time: {took:?}");
 }
 
-/// The sealing key of every test store.
+/// Returns the sealing key used by all test stores.
 pub(crate) fn sealing_key() -> SealingKey {
     SealingKey::new([42; 32])
 }
@@ -44,7 +44,7 @@ pub(crate) fn open(directory: &Path) -> Result<Store, StorageError> {
     Store::open(directory, sealing_key())
 }
 
-/// An application that remembers every command it applied.
+/// A test state machine that records every applied command.
 #[derive(Clone, Default)]
 pub(crate) struct Journal {
     /// The applied commands, oldest first.
@@ -52,7 +52,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// The applied commands, oldest first.
+    /// Returns the applied commands, oldest first.
     pub(crate) fn commands(&self) -> Vec<Vec<u8>> {
         self.commands.lock().expect("no test panics here").clone()
     }
@@ -98,12 +98,12 @@ impl Application for Journal {
     }
 }
 
-/// A position written by node 1.
+/// Returns a log ID with node 1 as the leader.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId { term, node_id: 1 }, index)
 }
 
-/// An entry written by node 1.
+/// Returns a log entry with node 1 as the leader.
 pub(crate) fn entry(term: u64, index: u64, command: &str) -> Entry {
     Entry {
         log_id: log_id(term, index),
@@ -111,7 +111,7 @@ pub(crate) fn entry(term: u64, index: u64, command: &str) -> Entry {
     }
 }
 
-/// A store with a vote, entries 3 to 19 and a snapshot.
+/// Creates a store with a vote, log entries 3 to 19 and a snapshot.
 pub(crate) async fn filled(directory: &Path) -> Store {
     let mut store = open(directory).expect("a fresh store opens");
     RaftLogStorage::save_vote(&mut store, &Vote::new_committed(3, 1))

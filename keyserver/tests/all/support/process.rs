@@ -23,7 +23,7 @@ use tokio_rustls::client::TlsStream;
 use super::cluster::{Authority, PATIENCE, until};
 use super::ports::Ports;
 
-/// Key servers of one test, each a process of its own.
+/// The key server processes of one test.
 pub(crate) struct Processes {
     home: PathBuf,
     authority: Authority,
@@ -34,41 +34,42 @@ pub(crate) struct Processes {
     nat_port: u16,
     children: Vec<Option<Child>>,
     environment: Vec<(&'static str, String)>,
-    /// Whether the files leave name, addresses and priority out and call the others by name.
+    /// Whether the configuration files omit the name, addresses and priority and refer to peers by
+    /// host name, as in a StatefulSet.
     shared: bool,
-    /// How many key servers the files name.
+    /// Number of key servers listed in the configuration files.
     named: usize,
     _ports: Ports,
     _directory: tempfile::TempDir,
 }
 
 impl Processes {
-    /// Where members register with key server `index`.
+    /// Returns the address at which members register with key server `index`.
     pub(crate) fn ike(&self, index: usize) -> SocketAddr {
         self.ike[index]
     }
 
-    /// Where key server `index` serves administrators.
+    /// Returns the admin API address of key server `index`.
     pub(crate) fn admin(&self, index: usize) -> SocketAddr {
         self.admins[index]
     }
 
-    /// Sets an environment variable of key servers that start from now on.
+    /// Sets an environment variable for key servers started after this call.
     pub(crate) fn set_variable(&mut self, name: &'static str, value: impl Into<String>) {
         self.environment.push((name, value.into()));
     }
 
-    /// Path of a key server's configuration.
+    /// Returns the path of the configuration file of key server `index`.
     pub(crate) fn configuration(&self, index: usize) -> PathBuf {
         self.home.join(format!("ks-{index}.yaml"))
     }
 
-    /// Path of a key server's data directory.
+    /// Returns the data directory of key server `index`.
     pub(crate) fn data(&self, index: usize) -> PathBuf {
         self.home.join(format!("data-{index}"))
     }
 
-    /// Directory of all files.
+    /// Returns the temporary directory that holds all of the test's files.
     pub(crate) fn home(&self) -> &Path {
         &self.home
     }
@@ -88,7 +89,7 @@ impl Processes {
         self.children[index] = Some(child);
     }
 
-    /// Runs key server `index` until it ends by itself; its exit status and last words.
+    /// Runs key server `index` until it exits, and returns its exit status and stderr.
     pub(crate) fn run_to_end(&self, index: usize, arguments: &[&str]) -> (ExitStatus, String) {
         let output = self
             .program(index)
@@ -102,7 +103,8 @@ impl Processes {
         )
     }
 
-    /// Runs it for key server `index` while nobody reads what it says, as after `head`, and tells how it ended.
+    /// Runs key server `index` with stdout and stderr on a closed pipe, as when piped to `head`,
+    /// and returns its exit status.
     pub(crate) fn run_unheard(&self, index: usize, arguments: &[&str]) -> ExitStatus {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
@@ -130,14 +132,14 @@ impl Processes {
         command
     }
 
-    /// Sends `signal` to key server `index` and waits for its end.
+    /// Sends `signal` to key server `index` and waits for it to exit.
     pub(crate) fn end(&mut self, index: usize, signal: Signal) -> ExitStatus {
         let mut child = self.children[index].take().expect("it runs");
         kill(pid(&child), signal).expect("it lives");
         child.wait().expect("it ends")
     }
 
-    /// Waits until key server `index` has ended by itself.
+    /// Waits until key server `index` exits on its own.
     pub(crate) async fn ended(&mut self, index: usize) -> ExitStatus {
         let child = self.children[index].as_mut().expect("it runs");
         let what = format!("key server {index} has ended");
@@ -146,14 +148,14 @@ impl Processes {
         status
     }
 
-    /// Sends `signal` to key server `index`, which goes on.
+    /// Sends `signal` to key server `index` without waiting for it to exit.
     pub(crate) fn signal(&self, index: usize, signal: Signal) {
         let child = self.children[index].as_ref().expect("it runs");
         kill(pid(child), signal).expect("it lives");
     }
 
-    /// Certificate (DER) that the admin endpoint, or with `consensus` the consensus endpoint, of
-    /// key server `index` shows to one who connects now.
+    /// Returns the DER certificate that key server `index` presents on its admin port, or on its
+    /// Raft port if `use_raft_port` is set.
     pub(crate) async fn shown_certificate(&self, index: usize, consensus: bool) -> Vec<u8> {
         let address = if consensus {
             self.peers[index]
@@ -165,7 +167,7 @@ impl Processes {
         shown[0].to_vec()
     }
 
-    /// A connection to the admin endpoint of key server `index`.
+    /// Opens a TLS connection to the admin API of key server `index`.
     pub(crate) async fn connect_as_administrator(&self, index: usize) -> TlsStream<TcpStream> {
         self.connect(self.admins[index]).await
     }
@@ -180,13 +182,14 @@ impl Processes {
             .expect("accepted")
     }
 
-    /// What the log of key server `index` says now. For what must be there take [`Self::logged`].
+    /// Returns the current log of key server `index`. Use [`Self::wait_for_log`] to check for an
+    /// expected line.
     pub(crate) fn log(&self, index: usize) -> String {
         std::fs::read_to_string(self.home.join(format!("ks-{index}.log"))).unwrap_or_default()
     }
 
-    /// Waits until the log of key server `index` contains `words`, and gives all that it says then. An event may show
-    /// elsewhere before its line is written.
+    /// Waits until the log of key server `index` contains `needle`, and returns the whole log. An
+    /// event can become visible elsewhere before it is logged.
     pub(crate) async fn logged(&self, index: usize, words: &str) -> String {
         let deadline = runtime::clock::now() + PATIENCE;
         loop {
@@ -202,8 +205,9 @@ impl Processes {
         }
     }
 
-    /// Waits until one of the key servers `among` says that it leads itself, and tells which. Others may name it before,
-    /// while it takes no changes in and has not applied all that was committed.
+    /// Waits until a key server in `among` reports itself as primary, and returns its index. Peers
+    /// can report a primary earlier, before it has applied all committed entries and accepts
+    /// changes.
     pub(crate) async fn primary(&self, among: &[usize]) -> usize {
         let deadline = runtime::clock::now() + PATIENCE;
         loop {
@@ -218,12 +222,12 @@ impl Processes {
         }
     }
 
-    /// A client that speaks with the given key servers, in order.
+    /// Returns an admin API client that tries the given key servers in order.
     pub(crate) fn client(&self, indexes: &[usize]) -> Client {
         self.client_with(indexes, &self.authority.issue("administrator"))
     }
 
-    /// The same for somebody with the subject `CN=name,OU=unit,O=getvpn`.
+    /// Returns an admin API client with the certificate subject `CN=name,OU=unit,O=getvpn`.
     pub(crate) fn client_of(&self, indexes: &[usize], name: &str, unit: &str) -> Client {
         let subject = [
             (DnType::OrganizationName, "getvpn"),
@@ -254,11 +258,12 @@ impl Processes {
             .with_connect_timeout(PATIENCE)
     }
 
-    /// Processor time that key server `index` has used.
+    /// Returns the CPU time that key server `index` has used.
     pub(crate) fn processor_time(&self, index: usize) -> std::time::Duration {
         let id = self.children[index].as_ref().expect("it runs").id();
         let text = std::fs::read_to_string(format!("/proc/{id}/stat")).expect("it runs");
-        // User and system time in ticks are the 14th and 15th field; the second one ends at the last parenthesis.
+        // `utime` and `stime`, in ticks, are fields 14 and 15. Field 2 (`comm`) ends at the last
+        // parenthesis.
         let fields = text.rsplit_once(") ").expect("its form").1;
         let ticks: u64 = fields
             .split(' ')
@@ -269,7 +274,7 @@ impl Processes {
         std::time::Duration::from_millis(ticks * 10)
     }
 
-    /// Waits until key server `index` says it is ready.
+    /// Waits until `/readyz` of key server `index` succeeds.
     pub(crate) async fn ready(&self, index: usize) {
         let address = self.metrics[index];
         let what = format!("key server {index} is ready");
@@ -280,12 +285,13 @@ impl Processes {
         .await;
     }
 
-    /// What key server `index` publishes at `path`, when it answers.
+    /// Fetches `path` from the metrics port of key server `index`, or returns `None` if the request
+    /// fails.
     pub(crate) fn try_get(&self, index: usize, path: &str) -> Option<String> {
         get(self.metrics[index], path)
     }
 
-    /// What key server `index` publishes at `path`.
+    /// Fetches `path` from the metrics port of key server `index`.
     pub(crate) fn get(&self, index: usize, path: &str) -> String {
         get(self.metrics[index], path).expect("it answers")
     }
@@ -294,7 +300,7 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
-            // It may have ended already.
+            // Ignore errors, because the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -324,7 +330,7 @@ fn get(address: SocketAddr, path: &str) -> Option<String> {
     Some(answer)
 }
 
-/// A policy that protects 10.0.0.0/8.
+/// Returns a policy that protects 10.0.0.0/8.
 pub(crate) fn policy(name: &str, group_id: u32) -> GroupPolicy {
     serde_json::from_value(serde_json::json!({
         "name": name,
@@ -343,7 +349,7 @@ pub(crate) fn policy(name: &str, group_id: u32) -> GroupPolicy {
     .expect("a policy")
 }
 
-/// Waits until what a key server says of itself and of the others is as wanted.
+/// Waits until the key server's status satisfies `predicate`, and returns that status.
 pub(crate) async fn shows(
     client: &Client,
     what: &str,
@@ -359,8 +365,9 @@ pub(crate) async fn shows(
     }
 }
 
-/// Asks for the removal of a key server. On a busy machine it may not be confirmed in time, or the next primary may not
-/// have proven itself yet: it is asked for again then. What an earlier try finished is answered with `PeerNotFound`.
+/// Requests the removal of a key server. Retries if the removal times out or the next primary has
+/// not confirmed its leadership yet. Returns `PeerNotFound` if an earlier attempt already completed
+/// the removal.
 pub(crate) async fn removal(client: &Client, name: &str) -> Result<(), ErrorCode> {
     let deadline = runtime::clock::now() + PATIENCE;
     let again = [
@@ -385,14 +392,14 @@ pub(crate) async fn removal(client: &Client, name: &str) -> Result<(), ErrorCode
     }
 }
 
-/// Has a key server removed that is there.
+/// Removes an existing key server from the cluster.
 pub(crate) async fn remove(client: &Client, name: &str) {
     let answer = removal(client, name).await;
     let gone = matches!(answer, Ok(()) | Err(ErrorCode::PeerNotFound));
     assert!(gone, "removal of {name}: {answer:?}");
 }
 
-/// Waits until the group of `name` has keys, as `client` sees it.
+/// Waits until the group `name` has keys on the key server that `client` reaches.
 pub(crate) async fn keyed(client: &Client, name: &str) -> GroupStatus {
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
@@ -407,7 +414,7 @@ pub(crate) async fn keyed(client: &Client, name: &str) -> GroupStatus {
     }
 }
 
-/// Starts the first key server, which makes keys for the group `voice` with the number 7.
+/// Starts the first key server, creates the group `voice` with ID 7, and waits for its keys.
 pub(crate) async fn serve_voice(servers: &mut Processes) -> Client {
     servers.start(0);
     servers.ready(0).await;

@@ -1,4 +1,4 @@
-//! Cooperative key servers as a list: who each is, where members register with it, and how it gets on with the others.
+//! The key server table: each server's identity, registration address and Raft replication state.
 
 use crds::admin::status::{PeerStatus, ServerStatus};
 use crds::v1alpha1::GetVpnGroup;
@@ -31,8 +31,10 @@ pub const KEY_SERVERS: &[Column] = &[
     Column::wide("ERROR", "/error"),
 ];
 
-/// Key servers as the primary sees them, and as each sees itself.
-/// Errors: As [`groups`]; of a group whose key servers do not answer the row says so.
+/// Returns one row per key server, combining its own status with the primary's view of it.
+///
+/// Fails like [`list_groups`]. A group with unreachable key servers yields error rows instead of
+/// failing.
 pub async fn key_server_rows(
     connection: &Connection,
     name: Option<&str>,
@@ -66,7 +68,7 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
             .flat_map(|status| &status.peers)
             .collect();
         for (pod, status) in &statuses {
-            // Only the primary knows who is reached.
+            // Prefer the primary's view, because only the primary tracks reachability.
             let peer = seen
                 .iter()
                 .copied()
@@ -78,7 +80,7 @@ pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGrou
     rows
 }
 
-/// A key server by what the group's status, the others and itself say of it.
+/// Builds a key server's row from the group's status, its peers' view of it and its own response.
 fn row(
     group: &GetVpnGroup,
     pod: &str,
@@ -129,7 +131,7 @@ fn row(
     row
 }
 
-/// Where members register with a key server: the address of its pod.
+/// Returns the address at which members register with a key server, which is its pod IP.
 fn registration_address(group: &GetVpnGroup, host: &str, pod: &str) -> Option<String> {
     let ordinal = names::ordinal(host, pod)?;
     let servers = group.status.as_ref()?.key_servers.as_ref()?;
@@ -185,7 +187,8 @@ mod tests {
         assert_eq!(findings[0].reason, "NotReached");
     }
 
-    /// Cells of a table by the names of their columns, for a secondary with two others.
+    /// Renders the row of a secondary in a three-server cluster and returns its (heading, cell)
+    /// pairs.
     fn cells(output: Output) -> Vec<(String, String)> {
         let rows = [secondary_row(None)];
         let table = render(output, &rows, KEY_SERVERS);

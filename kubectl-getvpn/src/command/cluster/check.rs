@@ -1,4 +1,4 @@
-//! Checks that look at everything of a namespace or group.
+//! The `diagnose` and `sysdump` commands.
 
 use std::collections::BTreeMap;
 use std::io::BufWriter;
@@ -31,10 +31,10 @@ const FINDINGS: &[Column] = &[
     Column::new("MESSAGE", "/message"),
     Column::new("REMEDY", "/remedy"),
 ];
-/// Lines of each log in a dump.
+/// Number of log lines per pod in a support bundle.
 const LOG_LINES: i64 = 2000;
 
-/// What is known of each namespace.
+/// Diagnostic snapshots, keyed by namespace.
 type ByNamespace = BTreeMap<String, Snapshot>;
 
 impl Session {
@@ -73,7 +73,8 @@ impl Session {
         Ok(verdict(findings.is_empty()))
     }
 
-    /// Adds the namespaces of the groups that this one joins, and those that join its own groups.
+    /// Collects snapshots of the selected namespaces, the namespaces of the groups they join, and
+    /// the namespaces that join their groups.
     async fn facts_of_groups(&self) -> Result<ByNamespace, ClusterError> {
         let mut all = self.facts().await?;
         let objects = all.values().flat_map(|facts| &facts.resources);
@@ -98,7 +99,7 @@ impl Session {
         Ok(all)
     }
 
-    /// Everything that can be judged, by namespace.
+    /// Collects a diagnostic snapshot of each selected namespace.
     async fn facts(&self) -> Result<ByNamespace, ClusterError> {
         let to = &self.connection;
         let mut all = ByNamespace::new();
@@ -119,7 +120,8 @@ impl Session {
         for pod in to.list::<Pod>(Some(&ours), "list pods").await? {
             let (name, own) = (pod.name_any(), pod.namespace().unwrap_or_default());
             let facts = all.entry(own.clone()).or_default();
-            // What does not run says why in its container's state.
+            // Query only running members. For stopped members, the container state gives the
+            // reason.
             if member::runs(&pod) {
                 match member::state(&to.within(&own), &name).await {
                     Ok(state) => facts.members.push((name, state)),
@@ -167,7 +169,7 @@ impl Session {
         Ok(resources)
     }
 
-    /// Pods of the operator, which is in a namespace of its own: the named one, or whichever it is.
+    /// Lists the operator's pods in `namespace`, or in all namespaces if it is `None`.
     async fn operator(&self, namespace: Option<&str>) -> Result<Vec<Value>, ClusterError> {
         let own = &self.connection;
         let to = namespace.map_or_else(|| own.everywhere(), |it| own.within(it));
@@ -234,7 +236,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// The log of our container of a pod, or why there is none.
+    /// Returns the file name and log of a pod's getvpn container. If the log cannot be read,
+    /// returns the error message in its place.
     async fn pod_log(&self, pod: &Value) -> (String, String) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
@@ -246,7 +249,7 @@ impl Session {
     }
 }
 
-/// What is wrong in each namespace, the most urgent first.
+/// Diagnoses each namespace and returns the findings, most severe first.
 fn judged(facts: &ByNamespace) -> Vec<(&str, Finding)> {
     let mut findings = Vec::new();
     for (namespace, facts) in facts {

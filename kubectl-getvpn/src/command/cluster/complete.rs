@@ -1,4 +1,4 @@
-//! Names of objects for the completion of a command line.
+//! Fetches object names from the cluster for shell completion.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use crate::cli::ClusterArguments;
 use crate::cli::completion::{Candidates, Objects};
 use crate::cluster::connection::Connection;
 
-/// Who presses Tab does not wait longer.
+/// Maximum time that tab completion waits for the cluster.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The names that the cluster has for a place on the command line; none when it cannot be asked.
+/// Returns the object names that can complete the current argument, or an empty list if the cluster
+/// cannot be queried.
 pub(crate) fn names(candidates: &Candidates) -> Vec<String> {
     let Some(objects) = candidates.objects else {
         return Vec::new();

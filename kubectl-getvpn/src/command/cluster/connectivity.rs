@@ -1,4 +1,5 @@
-//! `connectivity-test`: selects the pairs of members and the Services to probe, and prints the results.
+//! `connectivity-test`: selects the pairs of members and the Services to probe, and prints the
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +22,7 @@ use crate::cluster::table::{Column, render, whole};
 use crate::cluster::{addresses, member, protected, resources};
 use crate::command::{Failure, verdict};
 
-/// A test probes at most this many Service ports from each namespace.
+/// Maximum number of Service ports probed from each namespace.
 const MAX_SERVICE_PORTS: usize = 32;
 
 const PROBES: &[Column] = &[
@@ -48,7 +49,7 @@ impl Session {
         let all: Vec<Participant> = resources::member_pods(to, &object)
             .await?
             .into_iter()
-            // A Job's pod that has ended still has its address.
+            // Skip pods without a running member. A completed Job pod still reports an IP address.
             .filter(|(pod, _)| member::runs(pod))
             .filter_map(|(pod, member)| {
                 let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
@@ -123,7 +124,8 @@ impl Session {
         Ok(verdict(whole_test))
     }
 
-    /// Connects from one of the `clients` of each namespace to the Services whose endpoints are among `all` members.
+    /// Probes each Service whose endpoints are all in `members`, using one of the `clients` per
+    /// namespace.
     async fn probe_services(
         &self,
         policy: &GroupPolicy,
@@ -199,7 +201,7 @@ impl Session {
     }
 }
 
-/// Returns at most `count` members, from each namespace in turn.
+/// Selects up to `count` members, round-robin across namespaces.
 fn spread(all: &[Participant], count: usize) -> Vec<Participant> {
     let namespaces = all.chunk_by(|a, b| a.namespace == b.namespace);
     let mut ranked: Vec<_> = namespaces.flat_map(|it| it.iter().enumerate()).collect();

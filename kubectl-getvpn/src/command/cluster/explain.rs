@@ -22,7 +22,7 @@ use crate::cluster::{protected, reference};
 use crate::command::Failure;
 use crate::explain::{End, Question, between};
 
-/// The source port of a connection to a Service unless the user names one: the first that Linux assigns.
+/// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
 const EPHEMERAL_PORT: u16 = 32_768;
 
 #[derive(Serialize)]
@@ -97,7 +97,7 @@ fn locate<'a>(to: &Connection, text: &'a str) -> (Connection, &'a str) {
     }
 }
 
-/// Returns the address and the pod that an argument names.
+/// Resolves an IP address or pod reference to an address and its pod, if any.
 async fn host(to: &Connection, text: &str) -> Result<(IpAddr, Option<Pod>), ClusterError> {
     if let Ok(address) = text.parse() {
         return Ok((address, pod_at(to, address).await?));
@@ -113,7 +113,8 @@ async fn host(to: &Connection, text: &str) -> Result<(IpAddr, Option<Pod>), Clus
     }
 }
 
-/// Returns the Service that an argument names, or whose cluster IP it is. A headless Service stands for one of its pods instead.
+/// Resolves a `service/NAME` reference or a cluster IP to its Service. Returns `None` for a
+/// headless Service, which the caller resolves to one of its pods.
 async fn service(to: &Connection, text: &str) -> Result<Option<Service>, ClusterError> {
     if let Ok(address) = text.parse() {
         let all: Vec<Service> = to
@@ -138,7 +139,8 @@ async fn service(to: &Connection, text: &str) -> Result<Option<Service>, Cluster
     Ok(Some(found).filter(|it| !cluster_addresses(it).is_empty()))
 }
 
-/// Returns the packets that `asked` can become at the endpoints of a Service, each with the name and port of the Service.
+/// Translates `original` into one packet per matching Service endpoint, each paired with the
+/// Service's `NAME:PORT`.
 async fn through(
     there: &Connection,
     service: &Service,

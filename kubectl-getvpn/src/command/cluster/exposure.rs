@@ -1,4 +1,4 @@
-//! `exposure`: the unencrypted flows in the status of GroupMembers.
+//! The `exposure` command, which lists the unencrypted flows recorded in GroupMember statuses.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -67,7 +67,7 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Peers that the user may not list keep their addresses as names.
+    /// Builds the index of peer names. Peers that the user may not list are shown by IP address.
     async fn peers(&self) -> Peers {
         let (to, all) = (&self.connection, ListParams::default());
         let pods = to.list_visible(&all, "list pods").await.unwrap_or_default();
@@ -84,7 +84,7 @@ impl Session {
     }
 }
 
-/// Describes how long flows were observed, and what may be missing.
+/// Describes the observation period and any gaps in the flow data.
 fn coverage(status: Option<&ExposureStatus>) -> String {
     let Some(status) = status else {
         return "not observed; only running pods under a rule between members report their flows"

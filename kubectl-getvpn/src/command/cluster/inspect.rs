@@ -1,4 +1,4 @@
-//! Pages about one thing, and checks that look at many.
+//! The `status` and `encrypt-status` commands.
 
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ const MEMBER_KEYS: &[Column] = &[
     Column::new("SENT", "/sentPackets"),
     Column::new("RECEIVED", "/receivedPackets"),
 ];
-/// Columns of those whose packets a member dropped last.
+/// Columns for the most recent senders of packets that a member dropped.
 const OFFENDERS: &[Column] = &[
     Column::new("DROPPED-FROM", "/source"),
     Column::new("SENDER-ID", "/senderID"),
@@ -43,7 +43,7 @@ impl Session {
             return Ok(ExitCode::FAILURE);
         };
         let servers = resources::key_server_rows(to, Some(group)).await?;
-        // A group without an answering key server still has a page.
+        // Show the group's status even if no key server responds.
         let members = resources::member_rows(to, Some(group)).await;
         let members_error = members.as_ref().err().map(ToString::to_string);
         let members = members.unwrap_or_default();
@@ -154,13 +154,14 @@ impl Session {
     }
 }
 
-/// Whose packets were dropped last in a group; `None` when there is nobody to name, or an older sidecar that names nobody.
+/// Returns the most recent senders of dropped packets in a group. Returns `None` if there are none,
+/// or if the sidecar is too old to report them.
 fn offenders(group: &Value) -> Option<&[Value]> {
     let last = group["lastOffenders"].as_array()?;
     (!last.is_empty()).then_some(last.as_slice())
 }
 
-/// Whether a member is ready, and what is missing if it is not.
+/// Formats a member's readiness, with the reason if it is not ready.
 fn readiness(state: &Value) -> String {
     match state["notReady"].as_str() {
         Some(why) if state["ready"] == false => format!("false: {}", why.replace('\n', "; ")),
@@ -168,7 +169,7 @@ fn readiness(state: &Value) -> String {
     }
 }
 
-/// Counters that are not zero.
+/// Formats the nonzero counters as a comma-separated list.
 fn counters(value: &Value) -> String {
     let all: Vec<String> = value
         .as_object()

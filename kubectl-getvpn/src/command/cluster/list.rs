@@ -1,4 +1,4 @@
-//! Lists: prints one, and what changes in it.
+//! The list commands (`groups`, `keyservers`, `members`, `sa`) and their `--watch` mode.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -16,10 +16,11 @@ use crate::cluster::resources;
 use crate::cluster::table::{Column, render, whole, with_namespace};
 use crate::command::Failure;
 
-/// What can be listed.
+/// The kind of item that a list command prints.
 #[derive(Clone, Copy)]
 pub(super) enum List {
-    /// With `array`, JSON and YAML are an array instead of a Kubernetes List.
+    /// GetVpnGroups. With `array`, JSON and YAML output is a plain array instead of a Kubernetes
+    /// `List`.
     Groups {
         array: bool,
     },
@@ -62,7 +63,7 @@ impl List {
 }
 
 impl Session {
-    /// Prints a list. A group that could not be asked is a row too, without a name and with the reason.
+    /// Prints a list. A group that could not be queried appears as a row with an error and no name.
     pub(super) async fn list(&self, list: List, listing: Listing) -> Result<ExitCode, Failure> {
         let group = listing.group.as_deref();
         if listing.watch {
@@ -101,8 +102,8 @@ impl Session {
         render(self.output, rows, &columns)
     }
 
-    /// Prints a list, and from then on every row that is new or another. The status of groups changes with key servers,
-    /// members and keys, so that is what is waited for.
+    /// Prints a list, then prints each new or changed row. Watches only the groups, because their
+    /// status changes whenever key servers, members or keys change.
     async fn follow(&self, list: List, group: Option<&str>) -> Result<ExitCode, Failure> {
         if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";
@@ -117,7 +118,7 @@ impl Session {
         let failed = || ClusterError::api("watch groups");
         let mut shown = BTreeSet::new();
         loop {
-            // Before the rows are read, so that no change is missed.
+            // Get the resource version before reading the rows, so that no change is missed.
             let before = groups.list_metadata(&ListParams::default().limit(1)).await;
             let version = before.map_err(failed())?.metadata.resource_version;
             let rows = list.rows(to, group).await?;
@@ -133,13 +134,14 @@ impl Session {
             shown = lines;
             let version = version.unwrap_or_default();
             let events = groups.watch(&changes, &version).await.map_err(failed())?;
-            // The API server ends a watch after some minutes, which is as good as a change.
+            // The API server closes a watch after a few minutes. Treat that as a change and
+            // refresh.
             std::pin::pin!(events).try_next().await.map_err(failed())?;
         }
     }
 }
 
-/// Says which groups could not be asked; the exit code for that.
+/// Prints an error for each group that could not be queried, and returns the exit code.
 fn failures(rows: &[Value]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for row in rows.iter().filter(|row| row["name"].is_null()) {

@@ -15,10 +15,10 @@ use crate::cluster::key_servers::{host_of, own_key_servers, pods_of};
 use crate::cluster::{member, reference, resources};
 use crate::command::Failure;
 
-/// Lines of an agent in which those of one pod are looked for.
+/// Number of node agent log lines to search for one pod's entries.
 const LINES_OF_AGENT: i64 = 20_000;
 
-/// Asks for the end of a container's log.
+/// Returns request parameters for the last `lines` lines of a container's log.
 pub(super) fn last_lines(container: &str, lines: i64) -> LogParams {
     LogParams {
         container: Some(container.to_owned()),
@@ -30,7 +30,7 @@ pub(super) fn last_lines(container: &str, lines: i64) -> LogParams {
 impl Session {
     pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, Failure> {
         let pods = self.connection.named::<Pod>();
-        // With a kind it is one or the other; a name alone may be either.
+        // `KIND/NAME` is unambiguous, but a bare name may refer to a pod or a group.
         let (name, one) = match (name.contains('/'), reference::group(name)) {
             (true, Ok(group)) => (group, None),
             (kind, _) => {
@@ -58,7 +58,7 @@ impl Session {
                 (vec![name.to_owned()], container)
             }
             None => {
-                // Also says whether there is such a group.
+                // This lookup also reports the error if no such group exists.
                 let group = resources::group(&self.connection, name).await?;
                 own_key_servers(&group)?;
                 let host = host_of(&group);
@@ -84,7 +84,8 @@ impl Session {
                         say!("[{pod}] {line}");
                     }
                 }
-                // The others are wanted most when one has not even started.
+                // Continue with the remaining pods. Their logs are most useful when one pod has
+                // failed to start.
                 Err(source) => {
                     let error = ClusterError::api(format!("read the log of {pod}"))(source);
                     runtime::complain!("error: {error}");
@@ -95,7 +96,7 @@ impl Session {
         Ok(code)
     }
 
-    /// What the agent of a pod's node logged of the pod's member: the last of its own last lines.
+    /// Prints the last `tail` lines about a pod's member from the recent log of its node agent.
     async fn log_of_agent(&self, pod: &Pod, tail: i64) -> Result<ExitCode, Failure> {
         let (namespace, agent) = member::agent_of(&self.connection, pod).await?;
         let parameters = last_lines(member::AGENT, LINES_OF_AGENT);

@@ -1,4 +1,4 @@
-//! `migration`: the progress of a group and of its GroupMembers.
+//! The `migration` command, which shows the migration progress of a group and its GroupMembers.
 
 use std::process::ExitCode;
 
@@ -68,7 +68,8 @@ impl Session {
         })))
     }
 
-    /// Returns the row of an object. With `retry`, it first restarts a migration that was rolled back.
+    /// Returns the table row for an object's migration. With `retry`, first restarts the migration
+    /// if it was rolled back.
     async fn migration_row<K: Kind>(
         &self,
         object: &K,

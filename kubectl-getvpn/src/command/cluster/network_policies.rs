@@ -1,4 +1,5 @@
-//! What the network has to let through beside the NetworkPolicies that exist.
+//! The `network-policies` command, which generates companion NetworkPolicies that allow encrypted
+//! traffic.
 
 use std::process::ExitCode;
 
@@ -12,7 +13,7 @@ use crate::cluster::table::whole;
 use crate::command::Failure;
 
 impl Session {
-    /// Writes them as `kubectl apply` takes them.
+    /// Prints the companion NetworkPolicies as a `List` for `kubectl apply`.
     pub(super) async fn network_policies(&self) -> Result<ExitCode, Failure> {
         let to = &self.connection;
         let policies: Vec<NetworkPolicy> = to.list(None, "list NetworkPolicies").await?;

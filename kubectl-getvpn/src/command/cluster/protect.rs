@@ -1,4 +1,4 @@
-//! `protect` and `unprotect`. Both can be repeated after a failure or a timeout.
+//! The `protect` and `unprotect` commands. Both are safe to rerun after a failure or a timeout.
 
 mod progress;
 mod workloads;
@@ -63,7 +63,8 @@ impl Session {
         let deadline = clock::now() + targets.timeout;
         let (home, name) = (to.within(&plan.group.namespace), &plan.group.name.clone());
         if plan.existing.is_none() {
-            // The group comes last, so that a repeated command finds both or creates both.
+            // Create the group last. A rerun checks only for the group, so the SecurityAssociation
+            // must already exist by then.
             create::<SecurityAssociation>(to, &association).await?;
             create::<GetVpnGroup>(to, &group).await?;
         } else if migration.is_some() {
@@ -93,7 +94,7 @@ impl Session {
         }
         for namespace in &namespaces {
             create::<GroupMember>(to, &plan.member(namespace)).await?;
-            // An `unprotect` that was interrupted may have lowered it.
+            // Reset the direction, which an interrupted `unprotect` may have left at `InboundOnly`.
             set_direction(&to.within(namespace), MemberDirection::Inherit).await?;
             if !labels::has_injection(protection::namespace(to, namespace).await?.labels()) {
                 label_namespace(to, namespace, Some(labels::ENABLED)).await?;
@@ -154,7 +155,8 @@ impl Session {
         if !migrated(to, &migrating, deadline).await? {
             return Ok(verdict(false));
         }
-        // New pods get no member from here on. The GroupMember stays until the old ones have left.
+        // Stop injecting members into new pods. Keep the GroupMember until the existing pods have
+        // left the group.
         for namespace in &targets.namespaces {
             let there = to.within(namespace);
             label_namespace(to, namespace, None).await?;
@@ -225,7 +227,8 @@ async fn set_direction(there: &Connection, direction: MemberDirection) -> Result
     .await
 }
 
-/// Creates an object, unless it exists: a user may have edited it.
+/// Creates an object if it does not exist. An existing object is left unchanged, because the user
+/// may have edited it.
 async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure> {
     let [namespace, name] =
         ["namespace", "name"].map(|it| object["metadata"][it].as_str().unwrap_or_default());
@@ -251,7 +254,8 @@ async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure>
     Ok(())
 }
 
-/// Applies the merge patch that `change` returns for a group, again after a conflict. Returns the group, if it exists.
+/// Applies the merge patch that `change` computes for a group, retrying on conflict. Returns the
+/// group, if it exists.
 async fn patch_group(
     home: &Connection,
     name: &str,

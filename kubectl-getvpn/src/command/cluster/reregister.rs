@@ -1,4 +1,4 @@
-//! Has a pod register again, or all pods of a group, a few at a time.
+//! The `reregister` command, for one pod or for all pods of a group with limited concurrency.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,11 +17,12 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::{member, reference, resources};
 use crate::command::Failure;
 
-/// Members that register at the same time: key servers have others to answer meanwhile.
+/// Maximum number of concurrent re-registrations, so that key servers keep capacity for other
+/// members.
 const AT_ONCE: usize = 8;
-/// How long a member may take before the next one has its turn.
+/// Maximum time to wait for one member to re-register.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks at a member.
+/// Interval between polls of a member's state.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl Session {
@@ -34,7 +35,7 @@ impl Session {
         let to = &self.connection;
         let pod = &reference::pod(to, pod).await?;
         if dry_run {
-            // Only a sidecar that answers can be asked to.
+            // Check that the sidecar responds, as a real run would require.
             member::state(to, pod).await?;
             say!("{pod} would register again with all its groups. Nothing was changed.");
         } else {
@@ -61,7 +62,7 @@ impl Session {
                 machines.join(", ")
             );
         }
-        // A sidecar that does not run registers when it starts.
+        // Skip sidecars that are not running; they register when they start.
         let mut names: Vec<String> = pods
             .iter()
             .filter(|(pod, _)| member::runs(pod))
@@ -104,7 +105,8 @@ impl Session {
     }
 }
 
-/// Lets members register, [`AT_ONCE`] at a time, and tells of each that did; how many did not.
+/// Registers `pods`, [`MAX_CONCURRENT_REGISTRATIONS`] at a time, and calls `report` for each
+/// success. Returns the number of failures.
 async fn a_few_at_a_time<'a, F>(
     pods: &'a [String],
     register: impl Fn(&'a str) -> F,
@@ -134,7 +136,7 @@ where
     Ok(failed)
 }
 
-/// Has a member register again, and waits until a key server of the group has admitted it.
+/// Triggers re-registration of a member, and waits until it has registered with `group`.
 async fn register_again(to: &Connection, pod: &str, group: i32) -> Result<(), ClusterError> {
     let before = registrations(&member::state(to, pod).await?, group);
     member::reregister(to, pod, false).await?;
@@ -157,14 +159,15 @@ async fn register_again(to: &Connection, pod: &str, group: i32) -> Result<(), Cl
     }
 }
 
-/// How often a member has registered with a group; `None` while it is not registered.
+/// Returns a member's registration count for `group`, or `None` if it is not currently registered.
 fn registrations(state: &Value, group: i32) -> Option<u64> {
     let mut groups = state["groups"].as_array()?.iter();
     let own = groups.find(|own| own["groupID"] == group && own["registered"] == true)?;
     own["registrations"].as_u64()
 }
 
-/// GroupMembers of a group that stand for a gateway or VM: they choose no pods, and no pod names them.
+/// Returns the names of the group's gateway and VM GroupMembers, which have no pod selector and are
+/// not referenced by any pod.
 fn machines(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -> Vec<String> {
     let without_pods = |name: &String| {
         let label = labels::membership(name);

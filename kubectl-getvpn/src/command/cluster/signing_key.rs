@@ -1,4 +1,4 @@
-//! The key that signs rekeys: shown, exported, imported.
+//! The `rsa` commands, which show, rotate, export and import the rekey signing key.
 
 use std::io::{BufRead, IsTerminal};
 use std::process::ExitCode;
@@ -19,11 +19,11 @@ use crate::cluster::signing_key::{Held, results};
 use crate::cluster::table::{page, whole};
 use crate::command::Failure;
 
-/// Shortest passphrase that key servers take.
+/// Minimum passphrase length that key servers accept, in characters.
 const SHORTEST: usize = 12;
-/// How long key servers may take to get a key before the results are shown as they are.
+/// Maximum time to wait for a new key to reach all key servers before printing their states.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Time between two looks at them.
+/// Interval between polls of the key servers' status.
 const PAUSE: Duration = Duration::from_millis(500);
 
 impl Session {
@@ -107,7 +107,8 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Says what became of a key at each key server. It is committed: whoever does not hold it yet will.
+    /// Prints the state of a new signing key on each key server. The key is already committed, so
+    /// lagging servers will receive it later.
     async fn report(
         &self,
         servers: &KeyServers,
@@ -138,8 +139,10 @@ impl Session {
     }
 }
 
-/// A passphrase from the terminal, where it is not shown, or the first line of standard input. Never an argument: those
-/// can be read by every user of the machine. A new one is typed twice, since nobody could open what a slip had sealed.
+/// Reads a passphrase from the terminal without echo, or from the first line of standard input.
+///
+/// It is never taken from an argument, because arguments are visible to all local users. A new
+/// passphrase must be typed twice, because a typo would make the exported key unrecoverable.
 fn passphrase(is_new: bool) -> Result<Zeroizing<String>, ClusterError> {
     let stdin = std::io::stdin();
     let typed = |prompt| rpassword::prompt_password(prompt).map(Zeroizing::new);

@@ -1,4 +1,4 @@
-//! Captures in the core of a lab, and what they say.
+//! The `lab capture` command, which captures and audits packets in a lab's core network.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use testbed::error::LabError;
 use testbed::namespace;
 use testbed::state::Lab;
 
-/// A pcapng file under way, and the number in it of each interface by the kernel's index.
+/// A pcapng file being written, with a map from kernel interface index to pcapng interface ID.
 struct Recording {
     file: CaptureFile<BufWriter<File>>,
     numbers: HashMap<usize, u32>,
@@ -42,7 +42,7 @@ impl Recording {
     }
 
     fn frame(&mut self, frame: &Frame<'_>) -> Result<(), LabError> {
-        // The core's loopback device is no wire of the lab.
+        // Skip the core's loopback device, which is not a lab link.
         let Some(number) = self.numbers.get(&frame.interface) else {
             return Ok(());
         };
@@ -67,7 +67,8 @@ pub(super) fn capture(
         judge,
         move |(audit, recording), frame| {
             if seen == count {
-                // Nobody waits any more when the time was up first.
+                // The send result is irrelevant: if the time limit expired first, the receiver is
+                // no longer waiting.
                 let _ = enough.send(());
                 return Ok(());
             }
@@ -79,7 +80,7 @@ pub(super) fn capture(
         },
     )?;
     runtime::complain!("capturing for {} s", length.as_secs());
-    // Also over when the capture fails, which closes the channel.
+    // This also returns early if the capture fails, because that closes the channel.
     let _ = ended.recv_timeout(length);
     let ((audit, recording), dropped) = live.finish()?;
     if let Some(recording) = recording {

@@ -1,4 +1,4 @@
-//! Puts members out of their groups, and lets them in again.
+//! The `lab evict` and `lab admit` commands.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use testbed::error::LabError;
 use testbed::state::{Lab, Node, NodeRole};
 use testbed::{control, node_control};
 
-/// How long a member may take to register once it is admitted again.
+/// Maximum time to wait for a readmitted member to register.
 const ADMITTED_LIMIT: Duration = Duration::from_secs(60);
 
 fn member<'a>(lab: &'a Lab, name: &str) -> Result<&'a Node, LabError> {
@@ -35,7 +35,7 @@ pub(super) fn admit(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
         })?;
     }
     if node.is_running() {
-        // It would ask again by itself, but not at once.
+        // Trigger registration now instead of waiting for the member's next retry.
         control::request(node, "POST", "/v1/reregister")?;
         node_control::wait_serving(lab, name, ADMITTED_LIMIT)?;
     }

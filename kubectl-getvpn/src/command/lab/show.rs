@@ -1,4 +1,4 @@
-//! Answers as people and programs read them.
+//! Output formatting for `lab status` and `lab capture`.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use testbed::control;
 use testbed::error::LabError;
 use testbed::state::{Lab, Node};
 
-/// Shows key servers and members.
+/// Prints the status of a lab's key servers and members.
 pub(crate) fn status(lab: &Lab, output: Output) -> Result<(), LabError> {
     let admin = Admin::new(lab.lab_name())?;
     let key_servers: Vec<Value> = lab
@@ -59,7 +59,7 @@ fn member(node: &Node) -> Value {
     })
 }
 
-/// The sum of an object's numbers.
+/// Returns the sum of a JSON object's integer values.
 fn sum(counters: &Value) -> u64 {
     let counters = counters.as_object().into_iter().flatten();
     counters.filter_map(|(_, count)| count.as_u64()).sum()
@@ -73,7 +73,8 @@ fn key_server_table(key_servers: &[Value], wide: bool) -> String {
         let role = match (&server["running"], &status["role"]) {
             (Value::Bool(false), _) => "Down".to_owned(),
             (_, Value::Null) => "NoAnswer".to_owned(),
-            // It takes over from nobody: when those with a vote are gone, there is no primary.
+            // Show non-voters as learners, because they cannot become primary even if all voters
+            // are down.
             _ if without_vote(server) => "Learner".to_owned(),
             (_, role) => text(role),
         };
@@ -97,19 +98,20 @@ fn key_server_table(key_servers: &[Value], wide: bool) -> String {
     aligned(rows)
 }
 
-/// The first row of a table, from names with tabs between them.
+/// Builds a table's header row from tab-separated column names.
 fn heading(always: &str, wide: Option<&str>) -> Vec<String> {
     always.split('\t').chain(wide).map(str::to_owned).collect()
 }
 
-/// Whether a key server that follows another has no vote.
+/// Returns whether a key server is a secondary without a Raft vote.
 fn without_vote(server: &Value) -> bool {
     let status = &server["status"];
     let is_learner = |peer: &Value| peer["name"] == server["name"] && peer["voter"] == false;
     status["role"] == "Secondary" && items(&status["peers"]).any(is_learner)
 }
 
-/// Whether a member takes part in a group, and if not, why.
+/// Returns the REGISTERED cell for a member and group, including the reason if the member is not
+/// registered.
 fn registered(member: &Value, group: &Value) -> String {
     let keys = group["trafficKeys"].as_array();
     match (&member["running"], &group["registered"]) {
@@ -123,14 +125,14 @@ fn registered(member: &Value, group: &Value) -> String {
     }
 }
 
-/// `groups` are the names of groups by their numbers. What is not encrypted because no rule covers its source is in the
-/// column UNMATCHED.
+/// Renders the member table. `groups` maps group IDs to names. The UNMATCHED column counts packets
+/// left unencrypted because no rule covers their source.
 fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
     let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
     let mut rows = vec![heading(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
         let status = &member["status"];
-        // What the data path dropped, by cause, and what the kernel's rules dropped for being unencrypted.
+        // Total the data path drops, the firewall's plaintext drops and the unmatched packets.
         let guard = &status["guard"];
         let drops = [&status["drops"], &guard["drops"], &guard["unmatched"]].map(sum);
         let memberships = status["groups"].as_array();
@@ -157,7 +159,7 @@ fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String
     aligned(rows)
 }
 
-/// Shows what a capture found.
+/// Prints the audit report of a capture.
 pub(crate) fn capture(report: &AuditReport) -> Result<(), LabError> {
     let lines = [
         ("packets", report.packets),

@@ -1,13 +1,13 @@
-//! Addresses as access lists write them: wildcard masks, ranges and what is left of a prefix after a hole.
+//! Converts ACL wildcard masks and address ranges to prefixes, and subtracts prefixes.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Net};
 
-/// Most prefixes that one wildcard mask or range becomes.
+/// Maximum number of prefixes that one wildcard mask or range may expand to.
 pub(super) const MOST_PREFIXES: usize = 16;
 
-/// All addresses of a family.
+/// Returns `::/0` if `ipv6` is set, and `0.0.0.0/0` otherwise.
 pub(super) fn any(ipv6: bool) -> IpNet {
     if ipv6 {
         IpNet::V6(Ipv6Net::default())
@@ -16,14 +16,15 @@ pub(super) fn any(ipv6: bool) -> IpNet {
     }
 }
 
-/// An address and a wildcard mask, whose ones are the bits that may differ. A mask with gaps becomes several
-/// prefixes; `None` when that would be more than [`MOST_PREFIXES`].
+/// Converts an address and a wildcard mask (set bits are "don't care") to prefixes. A
+/// non-contiguous mask expands to several prefixes. Returns `None` if there would be more than
+/// [`MAX_PREFIXES`].
 pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> {
     let (address, mask) = (u32::from(address), u32::from(mask));
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
     let mut starts = vec![address & !mask];
-    // Each bit above the run at the end that may differ too doubles the prefixes.
+    // Each wildcard bit above the trailing run of ones doubles the number of prefixes.
     for bit in (trailing..32).filter(|bit| mask & (1 << bit) != 0) {
         starts.extend(starts.clone().iter().map(|start| start | (1 << bit)));
         if starts.len() > MOST_PREFIXES {
@@ -34,19 +35,21 @@ pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> 
     starts.into_iter().map(net).collect()
 }
 
-/// The smallest prefix that holds all that an address and a wildcard mask stand for.
+/// Returns the smallest prefix that covers every address matched by `address` and the wildcard
+/// `mask`.
 pub(super) fn around(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
     let length = u8::try_from(u32::from(mask).leading_zeros()).unwrap_or(0);
     Ipv4Net::new(address, length).map_or_else(|_| any(false), |net| net.trunc().into())
 }
 
-/// An address and a subnet mask, whose ones are the bits that must be the same; `None` when it has gaps.
+/// Converts an address and a subnet mask to a prefix. Returns `None` if the mask is not contiguous.
 pub(super) fn subnet(address: Ipv4Addr, mask: Ipv4Addr) -> Option<IpNet> {
     let net = Ipv4Net::with_netmask(address, mask).ok()?;
     Some(IpNet::V4(net.trunc()))
 }
 
-/// The addresses from `first` to `last`; `None` when they are in the wrong order or need too many prefixes.
+/// Returns the prefixes that cover exactly `first..=last`. Returns `None` if the range is reversed
+/// or needs too many prefixes.
 pub(super) fn range(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
     if first > last {
         return None;
@@ -58,13 +61,13 @@ pub(super) fn range(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
     (nets.len() <= MOST_PREFIXES).then_some(nets)
 }
 
-/// An IPv6 prefix, host bits dropped.
+/// Parses an IPv6 prefix and clears its host bits.
 pub(super) fn ipv6_prefix(text: &str) -> Option<IpNet> {
     let net: Ipv6Net = text.parse().ok()?;
     Some(IpNet::V6(net.trunc()))
 }
 
-/// What is left of `whole` without `hole`.
+/// Returns the prefixes that remain after removing `excluded` from `prefix`.
 pub(super) fn without(whole: IpNet, hole: IpNet) -> Vec<IpNet> {
     if hole.contains(&whole) {
         return Vec::new();
@@ -76,7 +79,7 @@ pub(super) fn without(whole: IpNet, hole: IpNet) -> Vec<IpNet> {
     halves.flat_map(|half| without(half, hole)).collect()
 }
 
-/// Whether an address is a multicast address that routers forward.
+/// Returns whether `address` is a multicast address outside the link-local block 224.0.0.0/24.
 pub(super) fn is_routable_multicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_multicast() && address.octets()[..3] != [224, 0, 0],
@@ -105,7 +108,7 @@ mod tests {
             ("10.1.2.3", "0.0.255.255", &["10.1.0.0/16"][..]),
             ("10.1.2.3", "0.0.0.0", &["10.1.2.3/32"]),
             ("1.2.3.4", "255.255.255.255", &["0.0.0.0/0"]),
-            // Only even third octets of two.
+            // Non-contiguous mask: the third byte may be 0 or 2.
             ("10.0.0.0", "0.0.2.255", &["10.0.0.0/24", "10.0.2.0/24"]),
             ("10.0.1.7", "0.255.0.0", &[]),
         ] {

@@ -1,4 +1,4 @@
-//! What was read of one configuration.
+//! Data model of a parsed IOS configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,45 +10,45 @@ use super::service::Service;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Device {
-    /// Number of its source among the notes.
+    /// Index of this configuration's source file in `Notes`.
     pub(super) source: usize,
     pub(super) hostname: Option<String>,
-    /// `crypto gdoi group`.
+    /// The `crypto gdoi group` blocks.
     pub(super) groups: Vec<Group>,
     /// Access lists by name or number.
     pub(super) access_lists: BTreeMap<String, AccessList>,
-    /// `object-group network`.
+    /// The `object-group network` blocks, by name.
     pub(super) object_groups: BTreeMap<String, ObjectGroup<IpNet>>,
-    /// `object-group service`.
+    /// The `object-group service` blocks, by name.
     pub(super) service_groups: BTreeMap<String, ObjectGroup<Service>>,
-    /// `crypto ipsec transform-set`.
+    /// The `crypto ipsec transform-set` definitions, by name.
     pub(super) transform_sets: BTreeMap<String, TransformSet>,
-    /// `crypto ipsec profile`.
+    /// The `crypto ipsec profile` blocks, by name.
     pub(super) ipsec_profiles: BTreeMap<String, IpsecProfile>,
-    /// `crypto identity`: the attributes of each `dn`, or the name of `fqdn`.
+    /// The `crypto identity` blocks, by name.
     pub(super) identities: BTreeMap<String, CryptoIdentity>,
     pub(super) ike: Ike,
-    /// Entries of crypto maps that join a group.
+    /// Crypto map entries of type `gdoi` or `gkm`.
     pub(super) crypto_maps: Vec<CryptoMap>,
-    /// `crypto map NAME gdoi fail-close`.
+    /// The `crypto map NAME gdoi fail-close` blocks, by crypto map name.
     pub(super) fail_close: BTreeMap<String, FailClose>,
-    /// `crypto map NAME local-address INTERFACE`.
+    /// Interfaces set with `crypto map NAME local-address INTERFACE`, by crypto map name.
     pub(super) local_addresses: BTreeMap<String, String>,
     /// Interfaces with a crypto map.
     pub(super) interfaces: Vec<Interface>,
-    /// Interfaces without one.
+    /// Interfaces without a crypto map.
     pub(super) other_interfaces: Vec<Interface>,
-    /// `crypto ipsec security-association lifetime`.
+    /// Global lifetimes from `crypto ipsec security-association lifetime`.
     pub(super) lifetimes: Lifetimes,
-    /// `crypto ipsec security-association replay disable`.
+    /// Whether `crypto ipsec security-association replay disable` is set.
     pub(super) replay_disabled: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct AccessList {
-    /// Entries that could be read, in order.
+    /// Successfully parsed entries, in order.
     pub(super) entries: Vec<Entry>,
-    /// Entries that could not be read: line, whether they permit, and what is wrong.
+    /// Entries that failed to parse: line number, whether the entry is a `permit`, and the error.
     pub(super) unread: Vec<(usize, bool, String)>,
 }
 
@@ -57,34 +57,34 @@ pub(super) struct AccessList {
 pub(super) struct ObjectGroup<T> {
     pub(super) items: Vec<T>,
     pub(super) groups: Vec<String>,
-    /// Lines that could not be read, and what is wrong.
+    /// Line number and error of each line that failed to parse.
     pub(super) unread: Vec<(usize, String)>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct TransformSet {
     pub(super) line: usize,
-    /// Its transforms as written, such as `esp-aes 256 esp-sha-hmac`.
+    /// The transform keywords, such as `esp-aes 256 esp-sha-hmac`.
     pub(super) transforms: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct IpsecProfile {
     pub(super) line: usize,
-    /// Name of its transform set.
+    /// Name of the profile's transform set.
     pub(super) transform_set: Option<String>,
     pub(super) lifetimes: Lifetimes,
 }
 
-/// Lifetimes of traffic keys as far as they are set, each with its line.
+/// Configured traffic key lifetimes, each with its line number.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Lifetimes {
     pub(super) seconds: Option<(usize, i64)>,
-    /// `None` for `disable`.
+    /// Volume lifetime. The inner value is `None` for `kilobytes disable`.
     pub(super) kilobytes: Option<(usize, Option<i64>)>,
 }
 
-/// A `crypto identity`.
+/// A `crypto identity` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CryptoIdentity {
     /// Attributes of the subject, such as `ou=BRANCHES`.
@@ -92,157 +92,159 @@ pub(super) struct CryptoIdentity {
     pub(super) domain: Option<String>,
 }
 
-/// IKE: policies, keys and identity.
+/// A device's IKE policies, pre-shared keys and identity.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ike {
-    /// Policies and proposals, the best first.
+    /// ISAKMP policies and IKEv2 proposals, highest priority first.
     pub(super) policies: Vec<IkePolicy>,
-    /// `crypto ikev2 profile`: whether members prove themselves by a pre-shared key.
+    /// Whether members authenticate with a pre-shared key, by `crypto ikev2 profile` name.
     pub(super) profiles: BTreeMap<String, bool>,
-    /// Lines with a pre-shared key.
+    /// Numbers of the lines that configure a pre-shared key.
     pub(super) pre_shared_keys: Vec<usize>,
-    /// Peers that have a `crypto isakmp key` for their address alone.
+    /// Peers that have a host-specific `crypto isakmp key`.
     pub(super) peers: Vec<Ipv4Addr>,
-    /// `crypto isakmp identity`: the word.
+    /// The argument of `crypto isakmp identity`.
     pub(super) identity: Option<String>,
-    /// `crypto isakmp keepalive`.
+    /// Dead peer detection settings from `crypto isakmp keepalive`.
     pub(super) keepalive: Option<Keepalive>,
 }
 
-/// `crypto isakmp policy` or `crypto ikev2 proposal`.
+/// A `crypto isakmp policy` or `crypto ikev2 proposal` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IkePolicy {
     pub(super) line: usize,
-    /// Its number; the lowest is tried first.
+    /// Priority number; the lowest is tried first.
     pub(super) number: u32,
     pub(super) encryption: Option<String>,
     /// Hash or pseudorandom function as written.
     pub(super) hash: Option<String>,
-    /// Whether peers prove themselves by a pre-shared key; `None` for what does not say.
+    /// Whether peers authenticate with a pre-shared key; `None` for IKEv2 proposals, which do not
+    /// specify this.
     pub(super) pre_shared: Option<bool>,
     pub(super) group: Option<u32>,
     /// Lifetime in seconds.
     pub(super) lifetime: Option<i64>,
 }
 
-/// `crypto isakmp keepalive`.
+/// Dead peer detection (DPD) settings from `crypto isakmp keepalive`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Keepalive {
     pub(super) line: usize,
-    /// Seconds between questions.
+    /// Seconds between DPD messages.
     pub(super) seconds: i64,
-    /// Seconds between repetitions.
+    /// Seconds between DPD retransmissions.
     pub(super) retry: Option<i64>,
-    /// Ask always, not only in doubt.
+    /// Whether DPD is periodic rather than on demand.
     pub(super) periodic: bool,
 }
 
-/// `crypto gdoi group`.
+/// A `crypto gdoi group` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Group {
     pub(super) line: usize,
     pub(super) name: String,
-    /// The command that opens it.
+    /// The command that enters this group's configuration mode.
     pub(super) command: String,
-    /// Commands of a member that name its key servers, or limit its protocol and algorithms.
+    /// A member's commands that name its key servers or restrict its protocol and algorithms.
     pub(super) ties: Vec<String>,
     pub(super) identity: Option<GroupIdentity>,
-    /// `server local`: this router is a key server.
+    /// The `server local` block, present if this router is a key server.
     pub(super) server: Option<Server>,
-    /// `server address`: the key servers of a member, in order.
+    /// A member's key servers from `server address`, in order.
     pub(super) key_servers: Vec<(usize, IpAddr)>,
-    /// `client registration interface`.
+    /// Line number and argument of `client registration interface`.
     pub(super) registration_interface: Option<(usize, String)>,
-    /// `passive`: this member accepts encrypted traffic and sends unencrypted.
+    /// Whether `passive` is set: the member accepts encrypted traffic and sends plaintext.
     pub(super) passive: bool,
 }
 
-/// What a group is called on the wire.
+/// A group's identifier on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupIdentity {
-    /// `identity number`.
+    /// Set with `identity number`.
     Number(u32),
-    /// `identity address ipv4`.
+    /// Set with `identity address ipv4`.
     Address(Ipv4Addr),
 }
 
-/// `server local`.
+/// A key server's `server local` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) line: usize,
     pub(super) address: Option<IpAddr>,
-    /// `rekey transport unicast`.
+    /// Whether `rekey transport unicast` is set.
     pub(super) unicast: bool,
-    /// `rekey address`: access list that names the multicast address.
+    /// The ACL from `rekey address`, which specifies the multicast rekey address.
     pub(super) rekey_address: Option<(usize, String)>,
-    /// `rekey lifetime` in seconds.
+    /// The KEK lifetime from `rekey lifetime`, in seconds.
     pub(super) rekey_lifetime: Option<(usize, i64)>,
-    /// `rekey retransmit`: period in seconds and number of repetitions.
+    /// Line number, interval in seconds and retransmission count from `rekey retransmit`.
     pub(super) retransmit: Option<(usize, i64, i64)>,
-    /// `rekey authentication mypubkey rsa`: label.
+    /// The key label from `rekey authentication mypubkey rsa`.
     pub(super) signing_key: Option<(usize, String)>,
-    /// `rekey acknowledgement interoperable`: members acknowledge as RFC 8263 says.
+    /// Whether `rekey acknowledgement interoperable` is set, which selects RFC 8263
+    /// acknowledgements.
     pub(super) standard_acknowledgements: bool,
-    /// `authorization address`: access list.
+    /// The ACL named by `authorization address`.
     pub(super) authorization_address: Option<(usize, String)>,
-    /// `authorization identity`: crypto identity.
+    /// The crypto identity named by `authorization identity`.
     pub(super) authorization_identity: Option<(usize, String)>,
-    /// `gikev2`: the profile for members that register with it.
+    /// The IKEv2 profile named by `gikev2`, used for G-IKEv2 registrations.
     pub(super) ikev2_profile: Option<String>,
-    /// `sa receive-only`.
+    /// Whether `sa receive-only` is set.
     pub(super) receive_only: bool,
-    /// `sa ipsec`.
+    /// The `sa ipsec` blocks.
     pub(super) associations: Vec<Association>,
-    /// `redundancy` is there.
+    /// Whether a `redundancy` (COOP) block is present.
     pub(super) redundancy: bool,
-    /// `local priority`.
+    /// Line number and value of `local priority`.
     pub(super) priority: Option<(usize, i64)>,
-    /// `peer address`.
+    /// COOP peers from `peer address`.
     pub(super) peers: Vec<IpAddr>,
 }
 
-/// `sa ipsec`.
+/// An `sa ipsec` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Association {
     pub(super) line: usize,
     pub(super) number: u32,
     pub(super) profile: Option<(usize, String)>,
-    /// `match address`: access lists.
+    /// The ACLs named by `match address`.
     pub(super) lists: Vec<(usize, String)>,
     pub(super) replay: Option<Replay>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Replay {
-    /// `replay time window-size`, in milliseconds.
+    /// Time-based anti-replay (`replay time window-size`), with the window in milliseconds.
     Time(i64),
-    /// `replay counter window-size`.
+    /// Counter-based anti-replay (`replay counter window-size`).
     Counter,
-    /// `no replay`.
+    /// Anti-replay is disabled (`no replay`).
     Disabled,
 }
 
-/// An entry of a crypto map that joins a group.
+/// A crypto map entry of type `gdoi` or `gkm`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CryptoMap {
     pub(super) line: usize,
-    /// Name of the map.
+    /// Name of the crypto map.
     pub(super) name: String,
-    /// The command that opens the entry.
+    /// The command that enters this entry's configuration mode.
     pub(super) command: String,
-    /// `set group`.
+    /// The group named by `set group`.
     pub(super) group: Option<String>,
-    /// `match address`: the member's own list.
+    /// The member's local ACL, named by `match address`.
     pub(super) list: Option<(usize, String)>,
 }
 
-/// `crypto map NAME gdoi fail-close`.
+/// A `crypto map NAME gdoi fail-close` block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FailClose {
     pub(super) line: usize,
-    /// `activate`.
+    /// Whether `activate` is set.
     pub(super) active: bool,
-    /// `match address`.
+    /// The fail-close ACL, named by `match address`.
     pub(super) list: Option<(usize, String)>,
 }
 
@@ -250,14 +252,14 @@ pub(super) struct FailClose {
 pub(super) struct Interface {
     pub(super) line: usize,
     pub(super) name: String,
-    /// Empty when it has none.
+    /// Name of the interface's crypto map; empty if it has none.
     pub(super) crypto_map: String,
-    /// Its primary `ip address`.
+    /// The interface's primary `ip address`.
     pub(super) address: Option<Ipv4Addr>,
-    /// VRF it is in.
+    /// Line number and name of the interface's VRF.
     pub(super) vrf: Option<(usize, String)>,
-    /// `tunnel protection`.
+    /// Line number of `tunnel protection`, if present.
     pub(super) tunnel_protection: Option<usize>,
-    /// `ip mtu`.
+    /// Line number and value of `ip mtu`.
     pub(super) mtu: Option<(usize, i64)>,
 }

@@ -1,4 +1,4 @@
-//! One line of an access list: which packets, and whether they are permitted or denied.
+//! Parser for access list (ACL) entries.
 
 use std::net::Ipv4Addr;
 
@@ -8,42 +8,42 @@ use super::address;
 use super::grammar::{is_one_of, unique};
 use super::port::{self, TCP, UDP};
 
-/// What a line of an access list says.
+/// A parsed ACL entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// Line in the configuration.
+    /// Line number in the configuration.
     pub(super) line: usize,
-    /// The line without what stands in front of `permit` or `deny`.
+    /// The entry's text, starting at `permit` or `deny`.
     pub(super) text: String,
-    /// Whether its list is one for IPv6.
+    /// Whether the entry belongs to an IPv6 ACL.
     pub(super) ipv6: bool,
-    /// `permit`, otherwise `deny`.
+    /// `true` for `permit`, `false` for `deny`.
     pub(super) permit: bool,
     /// IP protocol; `None` for any.
     pub(super) protocol: Option<u8>,
-    /// An object group that holds protocols and ports.
+    /// Name of the service object group that provides the protocols and ports.
     pub(super) services: Option<String>,
     pub(super) source: Place,
     pub(super) destination: Place,
-    /// Conditions that our rules do not have, as written.
+    /// Match conditions that getvpn rules do not support, such as `established`.
     pub(super) conditions: Vec<String>,
-    /// What of an entry that permits is not understood: it stands for every packet that fits the rest.
+    /// The error for a partly parsed `permit` entry. The unparsed fields match any packet.
     pub(super) unread: Option<Problem>,
-    /// Its number, when one was written.
+    /// The entry's explicit sequence number, if any.
     pub(super) sequence: Option<u32>,
 }
 
-/// One end of a packet's way.
+/// The source or destination of an ACL entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) nets: Vec<IpNet>,
-    /// An object group that holds the prefixes.
+    /// Name of the network object group that provides the prefixes.
     pub(super) object_group: Option<String>,
-    /// Ranges of ports, both ends included; empty for any.
+    /// Inclusive port ranges; empty for any port.
     pub(super) ports: Vec<(u16, u16)>,
 }
 
-/// Why a line could not be read.
+/// The reason why a line could not be parsed.
 pub(super) type Problem = &'static str;
 
 pub(super) const ENDS_EARLY: Problem = "the line ends early";
@@ -62,17 +62,17 @@ impl Place {
     }
 }
 
-/// The words of a line that are not read yet.
+/// A cursor over the unparsed words of a line.
 pub(super) struct Words<'a> {
     words: &'a [String],
-    /// Whether the mask of an address may be missing.
+    /// Whether the line belongs to a standard ACL, where wildcard masks are optional.
     standard: bool,
-    /// Whether a mask was read as the one prefix around all that it stands for.
+    /// Whether a non-contiguous wildcard mask was widened to a single covering prefix.
     widened: bool,
 }
 
 impl<'a> Words<'a> {
-    /// Words of an extended entry or of a service.
+    /// Creates a cursor for an extended ACL entry or a service definition.
     pub(super) const fn new(words: &'a [String]) -> Self {
         Self {
             words,
@@ -100,7 +100,8 @@ impl<'a> Words<'a> {
     }
 }
 
-/// An entry that denies every packet of a family, until its words are read.
+/// Returns the initial entry that the parser fills in: a `deny` for all packets of the address
+/// family.
 fn begun(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> Entry {
     let anywhere = Place::of(vec![address::any(ipv6)]);
     Entry {
@@ -114,7 +115,7 @@ fn begun(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> En
     }
 }
 
-/// Reads a line of an extended list, from `permit` or `deny` on.
+/// Parses an extended ACL entry, starting at `permit` or `deny`.
 pub(super) fn extended(
     line: usize,
     sequence: Option<u32>,
@@ -132,7 +133,8 @@ pub(super) fn extended(
     Ok(entry)
 }
 
-/// Reads which packets an extended entry is about. What was read before a problem stays in the entry.
+/// Parses the protocol, addresses, ports and conditions of an extended entry. On error, `entry`
+/// keeps the fields parsed so far.
 fn packets(entry: &mut Entry, words: &mut Words<'_>, ipv6: bool) -> Result<(), Problem> {
     let word = words.next().ok_or(ENDS_EARLY)?;
     if word.eq_ignore_ascii_case("object-group") {
@@ -156,7 +158,8 @@ fn packets(entry: &mut Entry, words: &mut Words<'_>, ipv6: bool) -> Result<(), P
     Ok(())
 }
 
-/// Reads a line of a standard list, from `permit` or `deny` on: only a source.
+/// Parses a standard ACL entry, starting at `permit` or `deny`. Standard entries match only the
+/// source.
 pub(super) fn standard(
     line: usize,
     sequence: Option<u32>,
@@ -228,7 +231,7 @@ fn place(words: &mut Words<'_>, ipv6: bool) -> Result<Place, Problem> {
     Ok(Place::of(nets))
 }
 
-/// Reads `eq`, `neq`, `gt`, `lt` or `range` with its ports, if there is one.
+/// Parses an optional `eq`, `neq`, `gt`, `lt` or `range` operator into port ranges.
 pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
     let number = |words: &mut Words<'_>| {
         let word = words.next().ok_or(ENDS_EARLY)?;
@@ -238,7 +241,7 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
     };
     let numbers = |words: &mut Words<'_>| {
         let mut ports = vec![number(words)?];
-        // After source ports an address may follow; a number alone is a port.
+        // Stop at the first word that is not a port, because the destination address may follow.
         while let Some(more) = words.peek().and_then(port::port) {
             words.next();
             ports.push(more);
@@ -278,10 +281,11 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
     Ok(ranges)
 }
 
-/// What is left of a line: `log` means nothing for the traffic, all else narrows it.
+/// Returns the remaining words as match conditions, ignoring `log` and `log-input`, which do not
+/// affect matching.
 fn conditions(words: &mut Words<'_>) -> Vec<String> {
     std::iter::from_fn(|| words.next())
-        // How many packets it fitted, as `show access-lists` tells.
+        // Stop at the match counter that `show access-lists` appends in parentheses.
         .take_while(|word| !word.starts_with('('))
         .filter(|word| !is_one_of(word, &["log", "log-input"]))
         .map(str::to_owned)

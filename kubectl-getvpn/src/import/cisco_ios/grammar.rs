@@ -1,10 +1,10 @@
-//! Which mode knows which command, and which words are short for which.
+//! The IOS command grammar: the commands of each configuration mode, and keyword abbreviations.
 
 mod commands;
 
 use commands::{Commands, GLOBAL, OF_INTERFACES, OTHERS};
 
-/// The modes of a configuration that matter here.
+/// The IOS configuration modes that are relevant to GET VPN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
     #[default]
@@ -27,17 +27,16 @@ pub(super) enum Mode {
     Interface,
 }
 
-/// A command that a mode knows.
+/// A command that matched a mode's grammar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Known {
-    /// Its words, keywords in full.
+    /// The command's words, with abbreviated keywords expanded.
     pub(super) words: Vec<String>,
-    /// Whether nothing is missing that must follow.
+    /// Whether all required arguments are present.
     pub(super) complete: bool,
 }
 
 impl Mode {
-    /// All modes.
     const ALL: [Self; 17] = [
         Self::Global,
         Self::Group,
@@ -58,7 +57,7 @@ impl Mode {
         Self::Interface,
     ];
 
-    /// The mode that a command opens in this one.
+    /// Returns the submode that the command `words` enters from this mode, if any.
     pub(super) fn opened(self, words: &[String]) -> Option<Self> {
         let word = |index: usize| words.get(index).map_or("", String::as_str);
         let mode = match (self, word(0), word(1), word(2)) {
@@ -86,12 +85,12 @@ impl Mode {
         Some(mode)
     }
 
-    /// The command in full, if this mode knows it.
+    /// Matches `words` against this mode's commands, expanding abbreviated keywords.
     pub(super) fn knows(self, words: &[String]) -> Option<Known> {
         let first = words.first()?;
         let known = |words: &[String]| known(self.commands(), words);
         match self {
-            // A number in front is the place of an entry.
+            // A leading number is the ACL entry's sequence number.
             Self::AccessList if first.parse::<u32>().is_ok() => {
                 let (number, entry) = words.split_first()?;
                 let mut entry = known(entry)?;
@@ -110,7 +109,7 @@ impl Mode {
     }
 }
 
-/// Reads a command by the commands there are.
+/// Matches `words` against a list of command patterns, expanding abbreviated keywords.
 fn known(commands: Commands, words: &[String]) -> Option<Known> {
     let first = words.first()?.chars().next()?.to_ascii_lowercase();
     let mut left: Vec<Vec<&str>> = commands
@@ -146,12 +145,12 @@ fn known(commands: Commands, words: &[String]) -> Option<Known> {
     })
 }
 
-/// Whether a word is one of these keywords, in any case.
+/// Returns whether `word` equals one of `keywords`, ignoring case.
 pub(super) fn is_one_of(word: &str, keywords: &[&str]) -> bool {
     keywords.iter().any(|it| word.eq_ignore_ascii_case(it))
 }
 
-/// The one keyword that a word is or begins.
+/// Returns the keyword that `word` equals or unambiguously abbreviates.
 pub(super) fn unique<'a>(
     word: &str,
     keywords: impl IntoIterator<Item = &'a str>,
@@ -175,14 +174,15 @@ pub(super) fn unique<'a>(
     found
 }
 
-/// Whether a command of the global mode begins like this that has nothing to do with GET VPN.
+/// Returns whether `word` starts a global command that is unrelated to GET VPN.
 pub(super) fn is_other(word: &str, on_interface: bool) -> bool {
     let word = word.to_ascii_lowercase();
     let among = |words: &str| words.split(' ').any(|it| it == word);
     among(OTHERS) && !(on_interface && among(OF_INTERFACES))
 }
 
-/// Whether a first word is one of ours or, unless it must be `exact`, short for that and for no other global command.
+/// Returns whether `word` is the first keyword of a known global command. Unless `exact` is set, an
+/// unambiguous abbreviation also counts.
 pub(super) fn is_ours(word: &str, exact: bool) -> bool {
     let ours = GLOBAL
         .iter()
@@ -191,9 +191,9 @@ pub(super) fn is_ours(word: &str, exact: bool) -> bool {
         .is_some_and(|keyword| !exact || keyword.len() == word.len())
 }
 
-/// Whether a command of a part of GET VPN misses what must follow, wherever it stands.
+/// Returns whether a GET VPN command lacks required arguments in every mode that recognises it.
 pub(super) fn wants_more(words: &[String]) -> bool {
-    // A key ring takes any word as the name of a peer.
+    // Skip the keyring mode, because it accepts any word as a peer name.
     let known: Vec<Known> = Mode::ALL
         .iter()
         .filter(|mode| **mode != Mode::Ikev2Keyring)
@@ -202,7 +202,7 @@ pub(super) fn wants_more(words: &[String]) -> bool {
     !known.is_empty() && known.iter().all(|known| !known.complete)
 }
 
-/// Whether some mode has a command that begins like this.
+/// Returns whether `words` is the start of a command in any mode.
 pub(super) fn begins_command(words: &[String]) -> bool {
     let Some(first) = words.first() else {
         return false;

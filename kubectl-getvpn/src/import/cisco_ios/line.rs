@@ -1,23 +1,24 @@
-//! What stands on a line beside a command: prompts, remarks, messages of the router and banners.
+//! Recognises the non-command parts of a line: prompts, comments, router messages and banners.
 
 use super::grammar::is_one_of;
 
-/// Where a line comes from.
+/// The kind of CLI prompt that precedes a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Prompt {
-    /// It has no prompt: a file, or the output of a command.
+    /// No prompt: the line comes from a file or from command output.
     None,
-    /// Typed where commands change nothing, as after `R1#`.
+    /// An EXEC mode prompt such as `R1#`, where commands do not change the configuration.
     Exec,
-    /// Typed in a mode of the configuration, as after `R1(config)#`.
+    /// A configuration mode prompt such as `R1(config)#`.
     Configuration,
 }
 
-/// A line without prompts in front, and the last of them.
+/// Strips leading prompts from a line. Returns the kind of the last prompt and the remaining text.
 pub(super) fn without_prompt(line: &str) -> (Prompt, &str) {
     let mut found = Prompt::None;
     let mut rest = line;
-    // Mail quotes with `>`, and an empty line leaves its prompt in front of the next one.
+    // There may be several prefixes: email quoting adds `>`, and an empty command leaves its prompt
+    // before the next prompt.
     while let Some((prompt, after)) = rest.trim_start().split_once(['#', '>']) {
         let (host, mode) = match prompt.split_once('(') {
             Some((host, mode)) => (host, mode.strip_suffix(')')),
@@ -45,7 +46,7 @@ pub(super) fn without_prompt(line: &str) -> (Prompt, &str) {
     (found, rest)
 }
 
-/// Whether the router says that it did not take the command in front.
+/// Returns whether a line is an IOS error that rejects the preceding command.
 pub(super) fn refuses(content: &str) -> bool {
     [
         "% Invalid input",
@@ -57,7 +58,7 @@ pub(super) fn refuses(content: &str) -> bool {
     .any(|start| content.starts_with(start))
 }
 
-/// Whether a line is said by the router and no part of its configuration.
+/// Returns whether a line is a comment or router output rather than a configuration command.
 pub(super) fn is_message(content: &str) -> bool {
     content.starts_with(['!', '%'])
         || content == "^"
@@ -74,7 +75,7 @@ pub(super) fn is_message(content: &str) -> bool {
         .any(|text| content.starts_with(text))
 }
 
-/// The command for a line of `show access-lists`, which prints lists in other words than a configuration has.
+/// Converts a line of `show access-lists` output to the equivalent configuration command.
 fn listed(content: &str) -> Option<String> {
     if let Some((entry, mask)) = content.split_once(", wildcard bits ") {
         return Some(format!("{entry} {mask}"));
@@ -88,7 +89,7 @@ fn listed(content: &str) -> Option<String> {
     .find_map(|(shown, command)| Some(format!("{command}{}", content.strip_prefix(shown)?)))
 }
 
-/// The words of a command, without a remark behind it.
+/// Splits a command into words, dropping any trailing `!` comment.
 pub(super) fn words(content: &str) -> Vec<String> {
     let listed = listed(content);
     let content = listed.as_deref().unwrap_or(content);
@@ -109,12 +110,12 @@ pub(super) fn words(content: &str) -> Vec<String> {
     }
 }
 
-/// The character that ends a banner which does not end on its own line.
+/// Returns the closing delimiter if the line starts a multi-line banner.
 pub(super) fn banner_end(content: &str) -> Option<char> {
     let rest = content.strip_prefix("banner ")?;
     let (_, text) = rest.trim_start().split_once(char::is_whitespace)?;
     let text = text.trim_start();
-    // The console shows the control character as `^C`.
+    // The console displays the Ctrl-C delimiter as `^C`.
     let (end, rest) = match text.strip_prefix("^C") {
         Some(rest) => ('^', rest),
         None => {
@@ -125,7 +126,7 @@ pub(super) fn banner_end(content: &str) -> Option<char> {
     (!rest.contains(end)).then_some(end)
 }
 
-/// Whether a line is the rest of an access list's entry that did not fit on the line in front.
+/// Returns whether a line is the continuation of a wrapped ACL entry.
 pub(super) fn continues_entry(words: &[String]) -> bool {
     const INNER: [&str; 14] = [
         "any",
@@ -153,7 +154,8 @@ pub(super) fn continues_entry(words: &[String]) -> bool {
         || (first.eq_ignore_ascii_case("object-group") && !is_one_of(follower(1), &kinds))
 }
 
-/// Adds the rest of a wrapped line. Terminals break in the middle of an address too.
+/// Appends the continuation of a wrapped line, rejoining an address that the terminal split in the
+/// middle.
 pub(super) fn join(words: &mut Vec<String>, rest: Vec<String>) {
     let mut rest = rest.into_iter().peekable();
     let cut = words.last().is_some_and(|last| {

@@ -1,14 +1,17 @@
-//! The GET VPN parts of Cisco IOS configurations as our three resources. Pure.
+//! Converts the GET VPN parts of Cisco IOS configurations to GetVpnGroup, SecurityAssociation and
+//! GroupMember resources. This module does no I/O.
 //!
-//! [`convert()`] reads one or more configurations (`show running-config` of key servers and of group members) and gives
-//! the resources as YAML, with a [`Note`] for everything that could not be carried over as it was. What it writes is
-//! accepted by the API server; what the operator would not accept is said in a note.
+//! [`convert()`] parses the `show running-config` output of key servers and group members. It
+//! returns the resources as YAML, with a [`Note`] for each setting that could not be converted
+//! exactly. The output always passes API server validation, and anything that the operator would
+//! reject is reported in a note.
 //!
-//! Where the choice is between more and less traffic unencrypted, less is chosen, and a note says so. Two of the lists of
-//! IOS have other words than ours: in the list of a crypto map and in a fail-close list `permit` holds traffic back and
-//! `deny` lets it go unencrypted.
+//! When an exact conversion is impossible, the importer leaves less traffic unencrypted rather than
+//! more, and adds a note. Two IOS ACL types use different terms than getvpn: in a crypto map ACL
+//! and in a fail-close ACL, `permit` blocks plaintext and `deny` allows it.
 //!
-//! [`convert_for_routers`] gives groups that the routers themselves can join, and the commands that move them there.
+//! [`convert_for_routers`] produces groups that the routers themselves can join, and the commands
+//! that migrate them.
 
 mod address;
 mod convert;
@@ -35,22 +38,23 @@ use super::yaml::{Node, plain};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
-    /// What notes call it, usually the file's name.
+    /// The name used for this configuration in notes, usually the file name.
     pub name: &'a str,
     pub text: &'a str,
 }
 
-/// What was made of configurations.
+/// The result of converting IOS configurations.
 #[derive(Clone, Debug, Default)]
 pub struct Import {
     /// The resources: groups, then security associations, then members.
     pub(crate) objects: Vec<Node>,
-    /// What was not carried over, was changed or deserves a look; by source and line.
+    /// Notes on settings that were dropped, changed or need review, sorted by source and line.
     pub notes: Vec<Note>,
 }
 
 impl Import {
-    /// The resources as YAML documents, with the notes as comments in front; empty when there is none.
+    /// Renders the resources as YAML documents, preceded by the notes as comments. Returns an empty
+    /// string if there are no resources.
     pub fn yaml(&self) -> String {
         if self.objects.is_empty() {
             return String::new();
@@ -69,7 +73,7 @@ impl Import {
         text
     }
 
-    /// What key servers take of the groups that are accepted.
+    /// Returns the key server policy of each group that passes validation.
     pub fn policies(&self) -> Vec<GroupPolicy> {
         let Ok(all) = crds::load("result", &self.yaml()) else {
             return Vec::new();
@@ -81,14 +85,15 @@ impl Import {
             .collect()
     }
 
-    /// Whether no GET VPN was found.
+    /// Returns whether the input contained no GET VPN configuration.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 }
 
-/// Converts configurations. Groups with the same identity in several of them are one group: a key server's
-/// configuration gives its policy, those of members give a GroupMember each.
+/// Converts IOS configurations to resources. Groups with the same identity are merged across
+/// configurations. A key server's configuration provides the policy, and each member's
+/// configuration becomes a GroupMember.
 pub fn convert(sources: &[Source<'_>]) -> Import {
     let mut notes = note::Notes::default();
     let devices = read::devices(sources, false, &mut notes);
@@ -101,10 +106,12 @@ pub fn convert(sources: &[Source<'_>]) -> Import {
     import
 }
 
-/// Converts configurations into groups that admit members with GDOI, and gives the routers that are to join them.
+/// Converts IOS configurations to groups that accept GDOI members, and returns the routers that
+/// will join them.
 ///
 /// # Errors
-/// Every reason why the result would leave traffic unencrypted that the old key servers protect, or would be refused.
+/// Returns every reason why the result would be rejected, or would leave traffic unencrypted that
+/// the old key servers protect.
 pub fn convert_for_routers(
     sources: &[Source<'_>],
     addresses: &Addresses,

@@ -1,15 +1,15 @@
-//! What the reader of an import must know.
+//! Notes that report how an import differs from the original configuration.
 
 use std::fmt;
 
-/// How much a note matters.
+/// The severity of an import note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Weight {
-    /// It works the same way; a name or the place of a setting is another one.
+    /// The behaviour is unchanged, but a setting has a different name or location.
     Hint,
-    /// It works in another way than before.
+    /// The setting was imported with different behaviour.
     Changed,
-    /// It is not in the result.
+    /// The setting was not imported.
     Lost,
 }
 
@@ -23,15 +23,16 @@ impl fmt::Display for Weight {
     }
 }
 
-/// One thing that is not as it was, and why. It never repeats a key or a password.
+/// One difference from the original configuration, with the reason. A note never contains a key or
+/// a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Name of the source.
+    /// Name of the input file.
     pub source: String,
-    /// Line in it; 0 for the source as a whole.
+    /// Line number, or 0 if the note applies to the whole file.
     pub line: usize,
     pub weight: Weight,
-    /// What, why, and what to do.
+    /// Description of the difference, its reason and the remedy.
     pub message: String,
 }
 
@@ -45,23 +46,23 @@ impl fmt::Display for Note {
     }
 }
 
-/// Most notes that are kept of one import.
+/// Maximum number of notes kept per import.
 const MOST: usize = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     sources: Vec<String>,
     all: Vec<(usize, Note)>,
-    /// What is said after everything else.
+    /// Summary notes, listed after all other notes.
     last: Vec<Note>,
-    /// Reasons why there can be no result.
+    /// Fatal problems that prevent the import.
     pub(super) obstacles: Vec<Note>,
-    /// Notes for which there was no room.
+    /// Number of notes discarded after `MAX_NOTES` was reached.
     dropped: usize,
 }
 
 impl Notes {
-    /// Adds a source; its number.
+    /// Registers an input file and returns its index.
     pub(super) fn open(&mut self, source: &str) -> usize {
         self.sources.push(one_line(source));
         self.sources.len() - 1
@@ -76,7 +77,7 @@ impl Notes {
         }
     }
 
-    /// Adds a note about a line of a source.
+    /// Adds a note about a line of an input file, unless it is a duplicate.
     pub(super) fn add(
         &mut self,
         source: usize,
@@ -95,24 +96,24 @@ impl Notes {
         }
     }
 
-    /// Adds a note that sums up what is missing; it comes after those about lines.
+    /// Adds a summary of omitted configuration, which is listed after the per-line notes.
     pub(super) fn sum_up(&mut self, source: usize, message: impl AsRef<str>) {
         let note = self.note(source, 0, Weight::Lost, message.as_ref());
         self.last.push(note);
     }
 
-    /// Name of a source.
+    /// Returns the name of the input file with index `source`.
     pub(super) fn name(&self, source: usize) -> &str {
         self.sources.get(source).map_or("", String::as_str)
     }
 
-    /// Adds a reason why there can be no result.
+    /// Records a fatal problem that prevents the import.
     pub(super) fn refuse(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
         let note = self.note(source, line, Weight::Lost, message.as_ref());
         self.obstacles.push(note);
     }
 
-    /// All notes, by source and line.
+    /// Returns all notes sorted by input file and line, followed by the summaries.
     pub(super) fn finish(mut self) -> Vec<Note> {
         if self.dropped > 0 {
             let message = format!(
@@ -127,7 +128,7 @@ impl Notes {
     }
 }
 
-/// A note is one line, whatever was in the configuration.
+/// Replaces control characters with spaces, so that a note is always a single line.
 fn one_line(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })

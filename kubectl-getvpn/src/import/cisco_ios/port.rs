@@ -87,9 +87,10 @@ const PORTS: &[(&str, u16)] = &[
     ("xdmcp", 177),
 ];
 
-/// The number of a protocol; `Some(None)` for any.
+/// Parses a protocol name or number. Returns `Some(None)` for any protocol, and `None` if `word` is
+/// invalid.
 pub(super) fn protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
-    // 0 is what IOS prints for `ip` in some releases.
+    // Some IOS releases print `ip` (any protocol) as 0.
     if let Ok(number) = word.parse::<u8>() {
         return Some((number > 0).then_some(number));
     }
@@ -102,19 +103,19 @@ pub(super) fn protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
     Some(Some(if ipv6 && *number == 1 { 58 } else { *number }))
 }
 
-/// The word for a protocol in an access list.
+/// Returns the ACL keyword for a protocol, or its number if there is no keyword.
 pub(super) fn protocol_word(number: Option<u8>, ipv6: bool) -> String {
     let Some(number) = number else {
         return if ipv6 { "ipv6" } else { "ip" }.to_owned();
     };
-    // Lists for IPv6 know few of the names.
+    // IPv6 ACLs support few protocol names, so use names only for TCP and UDP there.
     let named = PROTOCOLS
         .iter()
         .find(|(_, known)| *known == number && (!ipv6 || matches!(number, TCP | UDP)));
     named.map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
 }
 
-/// The number of a port, by its number or its name in full.
+/// Parses a port number or an unabbreviated port name.
 pub(super) fn port(word: &str) -> Option<u16> {
     word.parse().ok().or_else(|| {
         PORTS
@@ -124,7 +125,7 @@ pub(super) fn port(word: &str) -> Option<u16> {
     })
 }
 
-/// The number of a port whose name was shortened.
+/// Parses an abbreviated port name.
 pub(super) fn short(word: &str) -> Option<u16> {
     port(unique(word, PORTS.iter().map(|(name, _)| *name))?)
 }

@@ -1,4 +1,4 @@
-//! Access lists written out: one rule for each pair of prefixes, and what rules have to do with each other.
+//! Expands ACLs to one rule per pair of prefixes, and compares rules for overlap and coverage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +11,29 @@ use super::entry::{Entry, Place};
 use super::note::{Notes, Weight};
 use super::service::Service;
 
-/// Most rules that one list becomes.
+/// Maximum number of rules that one ACL may expand to.
 pub(super) const MOST_RULES: usize = 10_000;
-/// Most ranges of ports in one rule of ours.
+/// Maximum number of port ranges in one getvpn rule.
 const MOST_RANGES: usize = 16;
-/// Said of an entry that denies and cannot be carried over.
+/// Note text for a `deny` entry that cannot be converted.
 const LEFT_OUT: &str = "the entry is left out, so that nothing more goes unencrypted";
-/// How deep object groups may hold each other.
+/// Maximum nesting depth of object groups.
 const DEEPEST_GROUP: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rule {
-    /// Line in the configuration.
+    /// Line number in the configuration.
     pub(super) line: usize,
-    /// Lines of entries that were joined with it.
+    /// Line numbers of the other ACL entries that were merged into this rule.
     pub(super) joined: Vec<usize>,
-    /// The entry it comes from.
+    /// Text of the original ACL entry.
     pub(super) text: String,
-    /// Number of the entry in its list, when it has one.
+    /// Sequence number of the ACL entry, if any.
     pub(super) sequence: Option<u32>,
-    /// `permit`, otherwise `deny`.
+    /// `true` for `permit`, `false` for `deny`.
     pub(super) permit: bool,
-    /// Whether the entry had a condition that was dropped, so that the rule fits more than the entry.
+    /// Whether an unsupported condition was dropped, so that the rule matches more packets than the
+    /// ACL entry.
     pub(super) widened: bool,
     /// IP protocol; `None` for any.
     pub(super) protocol: Option<u8>,
@@ -45,14 +46,14 @@ pub(super) struct Rule {
 }
 
 impl Rule {
-    /// Whether the way back takes a rule of its own.
+    /// Returns whether the reverse direction needs a separate rule.
     pub(super) fn has_way_back(&self) -> bool {
         let symmetric =
             self.source == self.destination && self.source_ports == self.destination_ports;
         !symmetric && !self.destination.network().is_multicast()
     }
 
-    /// Whether `other` is the way back, with the same action.
+    /// Returns whether `other` is this rule in the reverse direction, with the same action.
     pub(super) fn is_mirror_of(&self, other: &Self) -> bool {
         self.permit == other.permit
             && self.protocol == other.protocol
@@ -62,7 +63,7 @@ impl Rule {
             && self.destination_ports == other.source_ports
     }
 
-    /// The rule for the way back.
+    /// Returns this rule with source and destination swapped.
     pub(super) fn mirrored(&self) -> Self {
         Self {
             source: self.destination,
@@ -73,12 +74,12 @@ impl Rule {
         }
     }
 
-    /// Whether it fits the same packets as `other`.
+    /// Returns whether this rule matches exactly the same packets as `other`.
     pub(super) fn fits_same(&self, other: &Self) -> bool {
         self.covers(other) && other.covers(self)
     }
 
-    /// Whether every packet that fits `inner` fits this one.
+    /// Returns whether this rule matches every packet that `inner` matches.
     pub(super) fn covers(&self, inner: &Self) -> bool {
         self.protocol.is_none_or(|it| inner.protocol == Some(it))
             && self.source.contains(&inner.source)
@@ -87,7 +88,7 @@ impl Rule {
             && covers_ports(&self.destination_ports, &inner.destination_ports)
     }
 
-    /// Whether some packet fits both.
+    /// Returns whether any packet matches both rules.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         let protocols = match (self.protocol, other.protocol) {
             (Some(one), Some(two)) => one == two,
@@ -101,17 +102,18 @@ impl Rule {
     }
 }
 
-/// What a `permit` that cannot be carried over exactly means, by the role of its list.
+/// The purpose of an ACL, which determines what `permit` means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// A key server's list: `permit` encrypts, `deny` leaves unencrypted.
+    /// A key server's ACL: `permit` encrypts traffic and `deny` leaves it unencrypted.
     Group,
-    /// A member's own or its fail-close list: `permit` holds back, `deny` leaves unencrypted.
+    /// A member's local or fail-close ACL: `permit` blocks traffic and `deny` leaves it
+    /// unencrypted.
     Member,
 }
 
-/// The rules of a list. What our rules cannot say makes fewer packets go unencrypted: a condition on a `permit` is dropped,
-/// a `deny` with a condition is left out, and each has a note.
+/// Expands an ACL to rules. Unsupported conditions never result in more plaintext: a `permit` loses
+/// its condition, and a conditional `deny` is omitted. Both cases add a note.
 pub(super) fn expand(
     device: &Device,
     list: &AccessList,
@@ -164,7 +166,8 @@ fn expand_entry(
         (false, _) => (Weight::Lost, LEFT_OUT),
     };
     let mut widened = false;
-    // Tells of what cannot be carried over; whether the entry stays without it.
+    // Adds a note about an unsupported part of the entry, and returns whether to keep the entry
+    // without that part.
     let mut stays = |problem: &str| {
         let message = format!("`{text}`: {problem}; {effect}");
         notes.add(device.source, entry.line, weight, message);
@@ -226,7 +229,7 @@ fn expand_entry(
     }
 }
 
-/// Protocols and ports of an entry.
+/// Returns the protocols and ports of an entry, resolving its service object group if it has one.
 fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
     let Some(name) = &entry.services else {
         return Ok(vec![Service {
@@ -238,7 +241,8 @@ fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
     held(&device.service_groups, "services", name, Vec::push)
 }
 
-/// Ranges in portions that fit one rule; no range at all is one portion.
+/// Splits port ranges into chunks that each fit in one rule. An empty list (any port) yields one
+/// empty chunk.
 fn chunks(ranges: &[(u16, u16)]) -> Vec<&[(u16, u16)]> {
     if ranges.is_empty() {
         vec![ranges]
@@ -258,7 +262,8 @@ fn nets_of(device: &Device, place: &Place) -> Result<Vec<IpNet>, String> {
     })
 }
 
-/// The items of an object group of a `kind`, then those of the groups in it, as `add` gathers them.
+/// Collects the items of an object group and its nested groups with `add`. `kind` describes the
+/// group in error messages.
 fn held<T: Clone>(
     groups: &BTreeMap<String, ObjectGroup<T>>,
     kind: &str,
@@ -267,7 +272,8 @@ fn held<T: Clone>(
 ) -> Result<Vec<T>, String> {
     let mut held = Vec::new();
     let mut next = vec![(name, 0)];
-    // Groups that hold each other many times would take for ever.
+    // Track visited groups, because repeated nested references would otherwise take exponential
+    // time.
     let mut visited = BTreeSet::new();
     while let Some((name, depth)) = next.pop() {
         if !visited.insert((name, depth)) {

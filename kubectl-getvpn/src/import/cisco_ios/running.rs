@@ -1,8 +1,8 @@
-//! The configuration that a router has after every line of a text: what IOS calls the running configuration.
+//! Replays configuration text to reconstruct the IOS running configuration.
 //!
-//! As on a router, a command belongs to the innermost mode that knows it, and acts on what is there already: a mode that
-//! is opened again is added to, and `no` removes. Indentation only says which commands belong to modes that are not
-//! known here.
+//! As on a router, a command belongs to the innermost mode that recognises it, and modifies the
+//! existing state. Re-entering a mode adds to it, and `no` removes commands. Indentation is used
+//! only to skip the commands of unrelated modes.
 
 mod access_list;
 mod name;
@@ -15,19 +15,19 @@ use access_list::{is_remark, number_at, unnumbered};
 pub(super) use name::interface_name;
 use name::key;
 
-/// A configuration while it is read.
+/// The running configuration being built, and the current configuration mode.
 #[derive(Debug, Default)]
 struct Running {
     root: Statement,
-    /// Which statement of each level is open.
+    /// Path to the current mode: the index of the open statement at each nesting level.
     open: Vec<usize>,
-    /// Columns in front of the command that opened the outermost mode, or a mode that is not known here.
+    /// Indentation of the command that entered the outermost mode or the current unrelated mode.
     indent: usize,
-    /// Whether a mode is open that is not known here.
+    /// Whether the current mode is unrelated to GET VPN.
     other: bool,
 }
 
-/// A command that may go on in the next line.
+/// A command that may continue on the next line.
 struct Pending {
     line: usize,
     indent: usize,
@@ -88,7 +88,7 @@ pub(super) fn configuration(text: &str) -> Vec<Statement> {
     running.root.below
 }
 
-/// Whether a line without a command of its own is the rest of the one in front.
+/// Returns whether `words` continues the previous line instead of starting a new command.
 fn is_rest(before: &[String], words: &[String]) -> bool {
     let at = match before.first() {
         Some(first) if first.eq_ignore_ascii_case("access-list") => 2,
@@ -107,11 +107,11 @@ fn is_rest(before: &[String], words: &[String]) -> bool {
 }
 
 impl Running {
-    /// The open statement so many levels down; the global mode at 0.
+    /// Returns the open statement at nesting level `depth`. Level 0 is the global mode.
     fn at(&mut self, depth: usize) -> &mut Statement {
         let mut statement = &mut self.root;
         for index in self.open.iter().take(depth) {
-            // What is open exists.
+            // Defensive check: the indices in the mode path should always be valid.
             if *index >= statement.below.len() {
                 break;
             }
@@ -157,7 +157,8 @@ impl Running {
             }
         }
         let deeper = indent > self.indent;
-        // In modes that are not known, words mean other things: `host` of a DHCP pool is no `hostname`.
+        // Require exact keywords inside unrelated modes. For example, `host` in a DHCP pool is not
+        // an abbreviation of `hostname`.
         let exact = self.other && (deeper || "hostname".starts_with(&word.to_ascii_lowercase()));
         let ours = grammar::is_ours(word, exact) && !(exact && deeper && word == "hostname");
         if let Some(known) = Mode::Global
@@ -168,7 +169,8 @@ impl Running {
             self.indent = indent;
             return act(self, 0, known.words);
         }
-        // Only interfaces know a crypto map without a number.
+        // `crypto map NAME` without a sequence number is valid only on an interface, so apply it to
+        // the last interface.
         let mut globals = self.root.below.iter();
         let interface = globals.rposition(|it| it.mode == Mode::Interface);
         if let (Some(index), Some(known)) = (interface, Mode::Interface.knows(bare))
@@ -196,7 +198,7 @@ impl Running {
         self.push(line, words, Mode::Global);
     }
 
-    /// Back to the global mode.
+    /// Returns to the global configuration mode.
     fn leave(&mut self) {
         self.open.clear();
         self.other = false;
@@ -260,12 +262,14 @@ impl Running {
         self.open.push(index);
     }
 
-    /// Removes what a `no` in the innermost open mode names. What is off by `no` is kept, as it may be on by itself.
+    /// Applies a `no` or `default` command by removing the matching statements from the current
+    /// mode. The `no` command itself is recorded, because it may disable a feature that is on by
+    /// default.
     fn remove(&mut self, line: usize, no: bool, mut words: Vec<String>) {
         let depth = self.open.len();
         let mode = self.at(depth).mode;
         if mode == Mode::Global && words.first().is_some_and(|word| word == "access-list") {
-            // Whatever follows the number, the whole list goes.
+            // `no access-list NUMBER` deletes the whole ACL, regardless of further arguments.
             words.truncate(2);
             let name = words.pop();
             self.root
@@ -293,7 +297,8 @@ impl Running {
     }
 }
 
-/// Whether a command outside of every mode is one of a mode of GET VPN, where IOS refuses it.
+/// Returns whether a command found in global mode belongs to a GET VPN submode. IOS rejects such a
+/// command.
 fn is_stray(words: &[String]) -> bool {
     words.len() > 1
         && [

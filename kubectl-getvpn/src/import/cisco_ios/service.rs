@@ -1,4 +1,4 @@
-//! Services of object groups: protocols with their ports.
+//! Parses the protocols and ports in service object groups.
 
 use super::entry::{ENDS_EARLY, Problem, Words, ports};
 use super::port::{self, TCP, UDP};
@@ -14,7 +14,7 @@ pub(super) struct Service {
     pub(super) destination_ports: Vec<(u16, u16)>,
 }
 
-/// Reads a line of an object group of services, such as `tcp source gt 1023 eq 443`.
+/// Parses one line of a service object group, such as `tcp source gt 1023 eq 443`.
 pub(super) fn services(words: &[String]) -> Result<Vec<Service>, Problem> {
     let mut words = Words::new(words);
     let word = words.next().ok_or(ENDS_EARLY)?;

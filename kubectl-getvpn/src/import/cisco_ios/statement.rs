@@ -1,51 +1,51 @@
-//! One command of a configuration.
+//! The statement tree of an IOS configuration.
 
 use std::str::FromStr;
 
 use super::grammar::Mode;
 
-/// One command with the commands of the mode it opens.
+/// A configuration command, with the commands of the submode that it enters.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Statement {
-    /// Its line, from 1.
+    /// One-based line number.
     pub(super) line: usize,
-    /// Its words, keywords in full.
+    /// The command's words, with abbreviated keywords expanded.
     pub(super) words: Vec<String>,
-    /// The mode it opens.
+    /// The configuration mode that this command enters.
     pub(super) mode: Mode,
-    /// Number of an entry of an access list, which may not have been written.
+    /// Sequence number of an ACL entry, either explicit or automatically assigned.
     pub(super) place: u32,
-    /// Commands of its mode.
+    /// The commands in this statement's submode.
     pub(super) below: Vec<Statement>,
 }
 
 impl Statement {
-    /// A word as written; empty when there are not so many.
+    /// Returns the word at `index`, or an empty string if `index` is out of range.
     pub(super) fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", String::as_str)
     }
 
-    /// The last word: names follow keywords of which some are optional, such as `ipv4`.
+    /// Returns the last word. Useful for names that follow optional keywords such as `ipv4`.
     pub(super) fn last(&self) -> &str {
         self.words.last().map_or("", String::as_str)
     }
 
-    /// The words from this one on.
+    /// Returns the words starting at index `from`.
     pub(super) fn rest(&self, from: usize) -> &[String] {
         self.words.get(from..).unwrap_or_default()
     }
 
-    /// Its line and the name that it ends with.
+    /// Returns the line number and the name that the command refers to, which is its last word.
     pub(super) fn reference(&self) -> (usize, String) {
         (self.line, self.last().to_owned())
     }
 
-    /// Whether a word is this keyword.
+    /// Returns whether the word at `index` equals `keyword`, ignoring case.
     pub(super) fn is(&self, index: usize, keyword: &str) -> bool {
         self.word(index).eq_ignore_ascii_case(keyword)
     }
 
-    /// Whether the command begins with these keywords.
+    /// Returns whether the command starts with `keywords`, ignoring case.
     pub(super) fn starts(&self, keywords: &[&str]) -> bool {
         keywords
             .iter()
@@ -53,17 +53,17 @@ impl Statement {
             .all(|(index, keyword)| self.is(index, keyword))
     }
 
-    /// Where a keyword is.
+    /// Returns the index of the first occurrence of `keyword`.
     pub(super) fn find(&self, keyword: &str) -> Option<usize> {
         (0..self.words.len()).find(|index| self.is(*index, keyword))
     }
 
-    /// A word as a number or an address.
+    /// Parses the word at `index`, for example as a number or an address.
     pub(super) fn parse<T: FromStr>(&self, index: usize) -> Option<T> {
         self.word(index).parse().ok()
     }
 
-    /// The command for a note. Whatever may be a key or a password is left out.
+    /// Returns the command's text for use in notes, with possible keys and passwords redacted.
     pub(super) fn text(&self) -> String {
         const SECRET: [&str; 7] = [
             "key",

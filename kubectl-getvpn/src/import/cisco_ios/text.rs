@@ -1,16 +1,18 @@
-//! Logs of terminals as lines of commands.
+//! Cleans up terminal logs and pasted text into plain command lines.
 
-/// The lines of a text as a terminal shows them, whatever ends them. Word processors have line ends of their own.
+/// Splits text into lines as a terminal would display them. Accepts all common line endings,
+/// including those of word processors.
 pub(super) fn lines(text: &str) -> Vec<String> {
     let text = text.trim_start_matches('\u{feff}');
-    // Logs of terminals end lines with `\r\r\n` too; only a file without any line feed ends them with `\r`.
+    // Terminal logs may end lines with `\r\r\n`, so split on `\r` only if the text has no line
+    // feeds.
     let end = if text.contains('\n') { '\n' } else { '\r' };
     text.split([end, '\u{b}', '\u{2028}', '\u{2029}'])
         .map(shown)
         .collect()
 }
 
-/// What is left of a line once the terminal has done what its control characters say, without what its pager asked.
+/// Applies a line's terminal control characters and removes pager prompts.
 fn shown(line: &str) -> String {
     let mut shown = String::new();
     let mut characters = line.trim_end_matches('\r').chars().peekable();
@@ -19,10 +21,10 @@ fn shown(line: &str) -> String {
             '\u{8}' => {
                 shown.pop();
             }
-            // The pager goes back to the first column and writes over its question.
+            // The pager uses a carriage return to overwrite its prompt.
             '\r' if PAGERS.iter().any(|pager| shown.contains(pager)) => shown.clear(),
             '\r' => {}
-            // A sequence such as `ESC [ 0 m` ends with a letter.
+            // Skip ANSI escape sequences such as `ESC [ 0 m`, which end with a letter.
             '\u{1b}' => {
                 if characters.next_if_eq(&'[').is_some() {
                     characters.find(char::is_ascii_alphabetic);
@@ -34,8 +36,9 @@ fn shown(line: &str) -> String {
     without_pager(&shown)
 }
 
-/// What was typed before a word processor, a mail program or a web page made it look better. Those up to `\u{97}` are of
-/// Windows-1252, which was read as Latin-1.
+/// Maps typographic characters from word processors, email or web pages back to ASCII, and drops
+/// invisible characters. `\u{91}` to `\u{97}` are Windows-1252 characters that were decoded as
+/// Latin-1.
 fn typed(c: char) -> Option<char> {
     match c {
         '\0' | '\u{7}' | '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
@@ -47,10 +50,10 @@ fn typed(c: char) -> Option<char> {
     }
 }
 
-/// How pagers ask for a key.
+/// Prompts that pagers print while waiting for a key press.
 const PAGERS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "---MORE---"];
 
-/// A line without the pager's question in front, which logs hold when backspaces were dropped.
+/// Strips a leading pager prompt, which remains in logs that dropped the backspace characters.
 fn without_pager(line: &str) -> String {
     let found = PAGERS
         .iter()

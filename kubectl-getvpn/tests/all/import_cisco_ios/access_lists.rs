@@ -1,4 +1,5 @@
-//! Access lists as rules, flows unencrypted and authorised addresses: never more unencrypted than IOS lets go.
+//! Tests the conversion of ACLs to rules, plaintext flows and authorised addresses. The result must
+//! never allow more plaintext than IOS does.
 
 use crds::v1alpha1::{Action, FailureMode, LocalBypass, Mirror, Protocol};
 
@@ -22,7 +23,8 @@ fn in_the_lists_of_a_member_deny_lets_go_in_clear_and_permit_does_not() {
         .collect();
     assert_eq!(bypass, [None, Some(88)]);
     let fail_closed = member.fail_closed.as_ref().expect("fail-close");
-    // SSH to the member and from it are two flows, each with its answers. The `permit ip any any` is no flow.
+    // Inbound and outbound SSH are separate flows, each including its replies. `permit ip any any`
+    // produces no flow.
     let allowed: Vec<Protocol> = fail_closed
         .allow_clear
         .iter()
@@ -53,7 +55,7 @@ fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
     let manifests = accepted(&import);
     let member = &manifests.members[0].spec;
     let allowed = &member.fail_closed.as_ref().expect("fail-close").allow_clear;
-    // ICMP is cut into, SSH as well; only NTP is left.
+    // The ICMP and SSH entries overlap earlier permit entries, so only NTP remains.
     assert_eq!(allowed.len(), 1, "{allowed:#?}");
     assert_eq!(allowed[0].destination_ports[0].0, "123");
     assert_noted!(import, "deny   icmp any any", Lost, "holds part of it back");
@@ -76,7 +78,7 @@ fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
         Lost,
         "condition `dscp ef`"
     );
-    // The same list as the member's own: what it permits IOS would drop.
+    // The same ACL is also the member's local ACL, where IOS drops permitted traffic.
     assert_noted!(
         import,
         "permit icmp any host 10.1.1.1",

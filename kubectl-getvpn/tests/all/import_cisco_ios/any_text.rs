@@ -1,11 +1,11 @@
-//! Whatever a file may hold: the import never panics, and its result is accepted.
+//! Property tests: for any input, the importer does not panic and its output is valid.
 
 use kubectl_getvpn::import::cisco_ios::{self, Source};
 use proptest::prelude::*;
 
 use super::support::{CASES, for_routers, load, read};
 
-/// Words that lead deep into the reader.
+/// Generates text from real IOS commands, so that the input reaches deep into the parser.
 fn vocabulary() -> impl Strategy<Value = String> {
     let word = prop_oneof![
         6 => prop::sample::select(vec![
@@ -39,7 +39,7 @@ fn vocabulary() -> impl Strategy<Value = String> {
     })
 }
 
-/// Whatever is read, what is written passes the checks of the API server, and the same input gives the same output.
+/// Asserts that the output for `text` passes API server validation and is deterministic.
 fn always_holds(text: &str) {
     let source = [Source { name: "x", text }, Source { name: "y", text }];
     for sources in [&source[..1], &source[..]] {
@@ -53,7 +53,8 @@ fn always_holds(text: &str) {
     }
     match for_routers(&[("x", text)], &["10.1.0.1"]) {
         Ok((import, _)) => drop(load(&import)),
-        // The validator is the last resort: its words are about resources that the user never sees.
+        // Blockers must refer to the input file. Errors from the final validation would refer to
+        // resources that the user never sees.
         Err(obstacles) => assert!(
             obstacles.iter().all(|it| it.source == "x"),
             "{obstacles:#?}"
@@ -84,7 +85,8 @@ proptest! {
         let text: String = picks
             .into_iter()
             .scan(0, |at, step| {
-                // Mostly forward, so that modes stay open.
+                // Usually step forward by a few lines, so that commands stay inside their
+                // configuration modes.
                 *at = if step < 70 { (*at + 1 + step % 3) % lines.len() } else { step % lines.len() };
                 lines.get(*at).map(|line| format!("{line}\n"))
             })

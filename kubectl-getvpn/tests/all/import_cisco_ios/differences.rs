@@ -1,4 +1,4 @@
-//! What IOS has and is not here: made to fit, replaced or refused, each with a note.
+//! Tests that unsupported IOS settings are adjusted, replaced or dropped, each with a note.
 
 use crds::v1alpha1::{AntiReplayMode, Encryption};
 
@@ -110,7 +110,8 @@ fn what_is_not_offered_is_refused_by_name() {
         Lost,
         "no crypto map joins it"
     );
-    // A permitted flow inside it would be dropped by IOS, so the wider flow is not let through.
+    // This deny entry overlaps an earlier permit entry, whose traffic IOS drops, so it does not
+    // become a bypass flow.
     assert_noted!(
         import,
         "access-list 120 deny   udp",

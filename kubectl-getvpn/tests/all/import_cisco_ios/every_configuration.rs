@@ -1,11 +1,13 @@
-//! What holds for every configuration: it is accepted, as it was reviewed, and without keys.
+//! Checks that the output for every sample configuration is valid, matches its golden file and
+//! contains no keys.
 
 use super::support::{CASES, accepted, directory, import, load};
 
 #[test]
 fn every_configuration_becomes_resources_that_api_server_and_operator_accept() {
     for names in CASES {
-        // A device that is key server of one group and member of another.
+        // Skip operator validation: this device serves one group and is a member of another group
+        // that is not in the input.
         if names == ["09-migration.cfg"] {
             load(&import(names));
             continue;
@@ -14,7 +16,7 @@ fn every_configuration_becomes_resources_that_api_server_and_operator_accept() {
     }
 }
 
-/// Set `UPDATE_EXPECTED` to write the files again; then read what changed.
+/// Set `UPDATE_EXPECTED` to regenerate the golden files, then review the diff.
 #[test]
 fn every_configuration_becomes_the_yaml_that_was_reviewed() {
     for names in CASES {

@@ -1,10 +1,11 @@
-//! One configuration in the forms that people have: the resources are the same, whatever the form.
+//! Tests that one configuration yields the same resources however it is formatted, encoded or
+//! captured.
 
 use kubectl_getvpn::import::cisco_ios::{self, Import, Source};
 
 use super::support::accepted_text;
 
-/// As `show running-config` prints it.
+/// The reference configuration, as printed by `show running-config`.
 const PRINTED: &str = "\
 hostname hub
 crypto isakmp policy 10
@@ -41,7 +42,7 @@ ip access-list extended SITES
 access-list 130 permit udp 10.60.0.0 0.0.255.255 10.60.0.0 0.0.255.255 range 5000 5010
 ";
 
-/// The resources without comments, which have the numbers of lines.
+/// Returns the imported YAML without comments, because comments contain line numbers.
 fn resources(import: &Import) -> String {
     let yaml = import.yaml();
     let lines = yaml
@@ -59,7 +60,7 @@ fn read(octets: &[u8]) -> String {
     }]))
 }
 
-/// Each line through a function.
+/// Applies `change` to each line of the reference configuration.
 fn each(change: impl Fn(&str) -> String) -> String {
     PRINTED.lines().map(change).collect()
 }

@@ -1,4 +1,4 @@
-//! Key servers and members of configurations as groups and members here.
+//! Tests the conversion of IOS key servers and members to GetVpnGroups and GroupMembers.
 
 use crds::v1alpha1::{
     Action, AuthorizationMode, Direction, Encryption, FailureMode, MemberDirection, Mirror,
@@ -30,7 +30,7 @@ fn a_key_server_becomes_a_group_with_its_times_peers_and_rules_in_order() {
         .iter()
         .map(|rule| (rule.name.as_str(), rule.action, rule.protocol))
         .collect();
-    // The two lines about SSH are one rule and its way back.
+    // The two SSH entries mirror each other and are merged into one rule.
     assert_eq!(
         rules,
         [
@@ -117,7 +117,8 @@ fn key_servers_and_members_of_several_configurations_find_each_other() {
         .map(|entry| (entry.ordinal.0, entry.priority))
         .collect();
     assert_eq!(priorities, [(0, 75), (1, 90)]);
-    // A member may not keep its association longer than two key servers do.
+    // With several key servers, the members' registration SA lifetime is capped at the key servers'
+    // lifetime.
     assert_eq!(
         manifests.groups[0]
             .spec

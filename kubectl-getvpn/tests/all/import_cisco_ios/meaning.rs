@@ -1,4 +1,5 @@
-//! What the access lists of a key server encrypt is encrypted by the result, or a note says that it is not.
+//! Tests that traffic encrypted by a key server's ACLs is still encrypted after the import, unless
+//! a note reports otherwise.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -43,7 +44,8 @@ pub(super) fn packet(
     }
 }
 
-/// Whether the first entry that fits permits, by a reading of its own.
+/// Returns whether the first matching entry permits `packet`. This reference implementation is
+/// independent of the importer.
 pub(super) fn permitted(entries: &[Entry], packet: &Rule) -> bool {
     let within = |(net, length): (u32, u8), host: &ipnet::IpNet| {
         let std::net::IpAddr::V4(host) = host.addr() else {
@@ -80,7 +82,7 @@ pub(super) struct Entry {
     protocol: usize,
     source: (u32, u8),
     destination: (u32, u8),
-    /// Operator and port of the destination.
+    /// Index of the destination port operator, and the port.
     port: (usize, u16),
 }
 
@@ -145,7 +147,7 @@ proptest! {
     #[test]
     fn nothing_that_a_list_encrypts_goes_in_clear_without_a_note(
         entries in prop::collection::vec(entry(), 1..50),
-        // Entries are typed in any order; their numbers count.
+        // Rotates the input lines, to check that sequence numbers determine the order.
         turn in 0_usize..50,
         packets in prop::collection::vec(
             (prop::sample::select(vec![6_u8, 17, 89, 1]), 0_u8..4, 0_u8..4, 0_u8..4, 0_u8..4, 0_u16..20), 60),
@@ -223,7 +225,7 @@ fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
             .iter()
             .all(|note| !note.message.contains("not in the result, and"))
     );
-    // With a gap between any two sites nothing can be joined.
+    // Non-adjacent site prefixes cannot be aggregated.
     let (import, _) = accepted_text(&key_server(&list(2)));
     let missing = "20 lines of the lists of `sa ipsec 1`, from line 101 on, are not in the result";
     assert!(
@@ -321,7 +323,7 @@ fn a_permit_between_unknown_object_groups_stays_in_the_ip_version_of_its_list() 
 
 #[test]
 fn an_object_group_that_is_held_in_many_ways_is_read_once() {
-    // 30 to the 6th ways lead to the host.
+    // There are 30^6 reference paths to the innermost host.
     let mut text = String::new();
     for (level, index) in (0..7).flat_map(|level| (0..30).map(move |index| (level, index))) {
         writeln!(
@@ -347,7 +349,8 @@ fn the_profile_that_gikev2_names_decides_how_members_prove_themselves() {
         ("pre-share key s3cr3t", AuthenticationMode::PreSharedKey),
         ("rsa-sig", AuthenticationMode::Certificate),
     ] {
-        // Among themselves the key servers have the other kind.
+        // Give the ISAKMP policy, which applies between key servers, the opposite authentication
+        // method.
         let isakmp = if remote == "rsa-sig" {
             "pre-share"
         } else {

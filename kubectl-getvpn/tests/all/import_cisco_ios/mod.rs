@@ -1,4 +1,4 @@
-//! The import of Cisco IOS configurations: hand-written ones, and whatever else a file may hold.
+//! Tests of the Cisco IOS importer, with sample configurations and arbitrary input.
 
 mod access_lists;
 mod any_text;

@@ -1,4 +1,4 @@
-//! The import for routers that stay: groups that they can join, and the commands that move them.
+//! Tests of `--keep-routers`: the generated GDOI groups and the routers' migration commands.
 
 use kubectl_getvpn::import::cisco_ios::{self, Import, Router, Source, Weight};
 
@@ -28,14 +28,15 @@ fn says(import: &Import, weight: Weight, words: &str) -> bool {
 fn every_key_server_becomes_groups_that_admit_routers_and_that_the_validator_accepts() {
     for names in CASES {
         let Some((import, routers)) = samples(names) else {
-            // They have no key server.
+            // Only the samples without a key server may fail to import.
             assert!(matches!(
                 names,
                 ["12-member-many.cfg" | "15-inverted-lists.cfg"]
             ));
             continue;
         };
-        // One has a member of a group that is not there.
+        // `09-migration.cfg` has a member whose group is not in the input, so skip operator
+        // validation for it.
         let check = if names == ["09-migration.cfg"] {
             load
         } else {
@@ -53,7 +54,7 @@ fn every_key_server_becomes_groups_that_admit_routers_and_that_the_validator_acc
     }
 }
 
-/// Set `UPDATE_EXPECTED` to write the files again; then read what changed.
+/// Set `UPDATE_EXPECTED` to regenerate the golden files, then review the diff.
 #[test]
 fn a_key_server_and_its_member_become_the_resources_and_commands_that_were_reviewed() {
     let names = ["01-key-server-unicast.cfg", "03-member-fail-close.cfg"];
@@ -85,7 +86,7 @@ fn the_way_back_undoes_the_way_over() {
     let member = member.replace("10.0.6.2\n", "10.0.6.2\n client rekey hash sha\n");
     let (_, routers) = moved(&server, &member);
     let (over, back) = (routers[0].over.text(None), routers[0].back.text(None));
-    // The import reads commands as a router does.
+    // Use the importer to apply the scripts, since it interprets commands as a router does.
     let after = |commands: &str| {
         let text = format!("{member}{commands}");
         let sources = [("ks", &server), ("gm", &text)].map(|(name, text)| Source { name, text });

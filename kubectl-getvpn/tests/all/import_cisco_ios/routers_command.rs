@@ -1,4 +1,4 @@
-//! `import cisco-ios --keep-routers`: where keys go, and where they do not.
+//! Tests that `import cisco-ios --keep-routers` writes keys only to private files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,7 +8,7 @@ use std::process::Command;
 use super::support::directory;
 use crate::command_line::{PLUGIN, finish};
 
-/// Imports a sample in `home`.
+/// Imports a sample configuration with `home` as the working directory.
 fn import(home: &Path, sample: &str, flags: &str) -> (i32, String, String) {
     let mut command = Command::new(PLUGIN);
     command.current_dir(home).args(["import", "cisco-ios"]);

@@ -1,4 +1,5 @@
-//! What the lists of the old key server encrypt is encrypted by routers and gateways, whatever moves into their own lists.
+//! Tests that routers and gateways still encrypt everything the old key server's ACLs did, after
+//! deny entries move to local ACLs.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +13,7 @@ use proptest::prelude::*;
 use super::meaning::{entry, key_server, packet, permitted};
 use super::support::{accepted, encrypts, for_routers, policy_of};
 
-/// An entry of a list in the commands, by a reading of its own.
+/// Parses an ACL entry from a generated script, independently of the importer's parser.
 fn parsed(line: &str) -> Rule {
     let mut words = line.split_whitespace().peekable();
     let action = match words.next() {
@@ -54,14 +55,14 @@ fn parsed(line: &str) -> Rule {
     }
 }
 
-/// What the first entry that fits says, in a list of the commands.
+/// Returns the action of the first entry that matches `packet` in the script's ACL named `list`.
 fn verdict(commands: &str, list: &str, packet: &Rule) -> Option<Action> {
     let (_, rest) = commands.split_once(&format!("ip access-list extended {list}\n"))?;
     let mut entries = rest.lines().take_while(|line| *line != " exit").map(parsed);
     Some(entries.find(|entry| covers(entry, packet))?.action)
 }
 
-/// What a member sends unencrypted by a flow.
+/// Converts a bypass flow to a rule that matches the packets a member sends unencrypted.
 fn sent(bypass: &Flow) -> Rule {
     let entry = flow::entry(bypass).expect("a flow");
     Rule {

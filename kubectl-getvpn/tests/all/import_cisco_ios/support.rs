@@ -1,4 +1,4 @@
-//! The configurations of the tests, their import, and what is looked for in its result.
+//! Sample configurations, import helpers and assertions for the importer tests.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use kubectl_getvpn::import::cisco_ios::{self, Addresses, Import, Note, Router, S
 use operator_core::group::Reason;
 use operator_core::{namespace, policy};
 
-/// Configurations that are imported together.
+/// Sets of sample configurations that are imported together.
 pub(crate) const CASES: [&[&str]; 16] = [
     &["01-key-server-unicast.cfg"],
     &["02-key-server-multicast.cfg"],
@@ -42,7 +42,7 @@ pub(crate) fn read(name: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Imports these configurations together.
+/// Imports the named sample configurations together.
 pub(crate) fn import(names: &[&str]) -> Import {
     let texts: Vec<String> = names.iter().map(|name| read(name)).collect();
     let sources: Vec<Source<'_>> = names
@@ -53,7 +53,8 @@ pub(crate) fn import(names: &[&str]) -> Import {
     cisco_ios::convert(&sources)
 }
 
-/// Imports texts, each with its name, for routers that are to join key servers at 192.0.2.10 and 192.0.2.11.
+/// Imports (name, text) pairs as `--keep-routers` does, with new key servers at 192.0.2.10
+/// and 192.0.2.11.
 pub(crate) fn for_routers(
     files: &[(&str, &str)],
     routers: &[&str],
@@ -67,14 +68,14 @@ pub(crate) fn for_routers(
     cisco_ios::convert_for_routers(&Vec::from_iter(sources), &addresses)
 }
 
-/// Imports a text, and sees to it that API server and operator accept the result.
+/// Imports `text` and asserts that the API server and the operator would accept the result.
 pub(crate) fn accepted_text(text: &str) -> (Import, Manifests) {
     let import = cisco_ios::convert(&[Source { name: "x", text }]);
     let manifests = accepted(&import);
     (import, manifests)
 }
 
-/// Whether a group encrypts a packet that its first matching rule decides about.
+/// Returns whether the first rule in `policy` that matches `packet` encrypts it.
 pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
@@ -85,7 +86,7 @@ pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     first.is_some_and(|rule| rule.action == Action::Permit)
 }
 
-/// What the key servers get of the first group.
+/// Builds the key server policy of the first group in `manifests`.
 pub(crate) fn policy_of(manifests: &Manifests) -> GroupPolicy {
     let judgement = namespace::validate(
         &manifests.groups,
@@ -101,7 +102,8 @@ pub(crate) fn load(import: &Import) -> Manifests {
     crds::load("result", &yaml).unwrap_or_else(|errors| panic!("{errors}\n{yaml}"))
 }
 
-/// Everything the API server and the operator check, with the policy the key servers would get.
+/// Asserts that the import passes API server and operator validation and that every group's policy
+/// builds. Returns the manifests.
 pub(crate) fn accepted(import: &Import) -> Manifests {
     let manifests = load(import);
     let judgement = namespace::validate(
@@ -111,7 +113,8 @@ pub(crate) fn accepted(import: &Import) -> Manifests {
     );
     let refused: Vec<String> = judgement
         .rejections()
-        // The group of a member may be in the configuration of its key server.
+        // Allow a missing group if only members were imported, because groups are defined in key
+        // server configurations.
         .filter(|rejection| {
             rejection.reason != Reason::GroupNotFound || !manifests.groups.is_empty()
         })
@@ -125,10 +128,11 @@ pub(crate) fn accepted(import: &Import) -> Manifests {
     manifests
 }
 
-/// Whether a note of this weight about a line that begins like this says something with these words.
+/// Returns whether there is a note with this `severity` that contains `fragment` and refers to a
+/// source line starting with `line`.
 pub(crate) fn noted(import: &Import, line: &str, weight: Weight, words: &str) -> bool {
     import.notes.iter().any(|note| {
-        // Notes about a source as a whole have no line.
+        // Skip notes that apply to a whole file.
         if note.line == 0 {
             return false;
         }
@@ -142,7 +146,8 @@ pub(crate) fn noted(import: &Import, line: &str, weight: Weight, words: &str) ->
     })
 }
 
-/// Fails unless there is such a note.
+/// Asserts that the import has a note with the given source line prefix, severity and message
+/// fragment.
 macro_rules! assert_noted {
     ($import:expr, $line:expr, $weight:ident, $words:expr) => {
         assert!(

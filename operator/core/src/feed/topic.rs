@@ -1,4 +1,5 @@
-//! The feed of one group: its roster, its subscribers, and the barrier for new pods.
+//! The feed of one group: its roster, its subscribers, and the barrier that holds back a new pod
+//! until the other members have acknowledged its addresses.
 
 mod reports;
 mod roster;
@@ -17,16 +18,20 @@ use crds::v1alpha1::MigrationStep;
 use super::Cluster;
 pub use reports::PodState;
 
-/// How long a new pod waits for the acknowledgements of the others. After that it tells them about itself with hellos.
+/// Maximum time a new pod waits for the other members to acknowledge its addresses. Afterwards the
+/// pod announces itself to them with hello packets.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A new leader admits no pod for this long, so that node agents can connect and name the addresses that only they know yet.
+/// Delay before a new leader admits pods. It lets node agents connect and report pod addresses that
+/// the API server does not have yet.
 const LEADER_DELAY: Duration = Duration::from_secs(3);
 
-/// How often the list of members that are behind is computed again, once a pod has been admitted.
+/// Interval for recomputing an admitted pod's list of members that have not yet applied its
+/// addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node agent may have this many joins waiting for their pods.
+/// Allowance of pending join requests per stream, pooled across all streams. A join is pending
+/// until the operator sees its pod.
 const MAX_JOINS: usize = 4096;
 
 /// The authenticated peer of a stream.
@@ -44,17 +49,18 @@ pub struct Topic {
     streams: BTreeMap<u64, Subscriber>,
     /// The pods on the roster, by UID.
     pods: HashMap<String, Entry>,
-    /// The same by namespace.
+    /// The pods on the roster, grouped by namespace.
     namespaces: BTreeMap<String, roster::Listed>,
-    /// The pods with a step or an address that is not published yet, and whether it is an address.
+    /// UIDs of pods with an unpublished migration step or address. The flag is true if the pod has
+    /// a new address.
     changed: Vec<(String, bool)>,
-    /// Joins whose pod has not been found yet, by stream and UID.
+    /// Join requests whose pod the operator has not seen yet, by stream ID and pod UID.
     joins: BTreeMap<(u64, String), Join>,
-    /// The pods that not all members are known to know, by UID.
+    /// Barriers of the pods whose addresses some members have not yet acknowledged, by pod UID.
     barriers: BTreeMap<String, Barrier>,
     /// The last report of each pod and when it arrived, by stream and UID.
     reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
-    /// The namespaces and names of the pods that have reported other flows than before.
+    /// Namespace and name of each pod whose reported flows have changed.
     new_flows: BTreeSet<(String, String)>,
     admits_from: Instant,
     last_sent: Instant,
@@ -68,30 +74,32 @@ struct Entry {
     name: String,
     is_terminating: bool,
     step: MigrationStep,
-    /// The number of the first message that has the step.
+    /// Sequence number of the first feed message that contains the pod's current migration step.
     step_since: u64,
-    /// The addresses from the API server and from the node agent.
+    /// The pod's addresses, merged from the API server and the node agent.
     addresses: Vec<IpAddr>,
-    /// The addresses from the node agent.
+    /// The pod addresses that the node agent reported.
     claimed: Vec<IpAddr>,
-    /// The number of the first message that has the addresses.
+    /// Sequence number of the first feed message that contains the pod's addresses.
     since: u64,
-    /// The stream that its member follows.
+    /// ID of the stream over which the pod's member receives the feed.
     stream: Option<u64>,
-    /// The last message that its member applied on an earlier stream.
+    /// Sequence number of the last feed message that the pod's member applied on an earlier stream.
     applied: u64,
 }
 
 #[derive(Debug)]
 struct Barrier {
-    /// When the pod is admitted at the latest, and afterwards when its list is refreshed.
+    /// The deadline for admitting the pod. After admission, the time of the next refresh of
+    /// `behind`.
     due: Instant,
-    /// The list that it was sent last.
+    /// Addresses of the lagging members, as last sent to the pod. `None` until the pod is admitted.
     behind: Option<Vec<IpAddr>>,
 }
 
 impl Topic {
-    /// `group` is `NAMESPACE/NAME`. `elected` is when this replica became the leader.
+    /// Creates the feed of `group` (`NAMESPACE/NAME`). `elected` is the time at which this operator
+    /// replica became the leader.
     pub fn new(group: String, elected: Instant, now: Instant) -> Self {
         Self {
             group,
@@ -111,7 +119,7 @@ impl Topic {
         }
     }
 
-    /// Adds a stream. A sidecar has only one, so its older stream is removed.
+    /// Subscribes a stream. A sidecar may have only one stream, so its previous stream is removed.
     pub fn subscribe(&mut self, id: u64, subscriber: Subscriber) {
         if matches!(subscriber, Subscriber::Sidecar { .. }) {
             self.remove_streams(|_, other| *other == subscriber);
@@ -141,7 +149,7 @@ impl Topic {
         }
     }
 
-    /// Handles a message. Returns whether it needs a call of [`Self::publish`].
+    /// Handles a subscriber's request. Returns whether the caller must call [`Self::publish`].
     pub fn handle_request(&mut self, id: u64, request: Request, now: Instant) -> bool {
         match (request, self.streams.get(&id)) {
             (Request::Ack, _) => self.publisher.ack(id),
@@ -175,7 +183,8 @@ impl Topic {
         false
     }
 
-    /// Sends what has changed in `cluster`. `participants` are the namespaces that take part in the group.
+    /// Publishes the changes in `cluster` to all subscribers. `participants` are the namespaces
+    /// that participate in the group.
     pub fn publish(&mut self, cluster: &Cluster, participants: &BTreeSet<String>, now: Instant) {
         let gone = self.update_roster(cluster, now);
         self.remove_streams(|_, subscriber| {
@@ -231,7 +240,8 @@ impl Topic {
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
-        // Only members that are connected can acknowledge, so a pod does not wait for the others.
+        // Only connected members can acknowledge, so a new pod does not wait for disconnected
+        // members.
         let slowest = publisher
             .subscribers()
             .map(|id| publisher.applied(id))
@@ -243,7 +253,7 @@ impl Topic {
             all.filter(|(applied, ..)| *applied < publisher.sequence())
                 .collect::<Vec<_>>()
         });
-        // All lists are refreshed together, so that the pods are searched once for all of them.
+        // Refresh all barriers at the same time, so that one scan for lagging pods serves them all.
         if self.next_refresh <= now {
             self.next_refresh = now + REFRESH_INTERVAL;
         }
@@ -293,7 +303,8 @@ impl Topic {
 }
 
 impl Entry {
-    /// Returns the last message that the pod's member is known to have applied.
+    /// Returns the sequence number of the last feed message that the pod's member is known to have
+    /// applied.
     fn applied(&self, publisher: &Publisher) -> u64 {
         let current = self.stream.map(|id| publisher.applied(id));
         self.applied.max(current.unwrap_or(0))

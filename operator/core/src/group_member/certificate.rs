@@ -1,22 +1,22 @@
-//! Who gets a certificate for a member outside of pods.
+//! Authorizes certificate requests for members that are not pods (gateways and VMs).
 
 use crds::pod;
 use crds::signer::{RESOURCE, SUBRESOURCE, USAGES};
 use crds::v1alpha1::{AuthenticationMode, CertificateIssuer, GetVpnGroup, GroupMember};
 
-/// The GroupMember that a certificate is asked for.
+/// The GroupMember for which a certificate is requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
     pub namespace: String,
     pub member: String,
 }
 
-/// Why there is no certificate.
+/// The reason for denying a certificate request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// In one CamelCase word.
+    /// A machine-readable CamelCase reason.
     pub reason: &'static str,
-    /// What is wrong, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
 }
 
@@ -30,8 +30,10 @@ impl Refusal {
 }
 
 impl Wanted {
-    /// The GroupMember of an identity.
-    /// Errors: [`Refusal`] when the identity is that of no GroupMember.
+    /// Parses a member identity into a GroupMember's name and namespace.
+    ///
+    /// # Errors
+    /// Returns [`CsrDenial`] if `identity` does not have the form of a GroupMember identity.
     pub fn of(identity: &str) -> Result<Self, Refusal> {
         let mut labels = identity.split('.');
         if let (Some(member), Some(namespace)) = (labels.next(), labels.next())
@@ -51,31 +53,34 @@ impl Wanted {
         Err(Refusal::new("UnknownName", message))
     }
 
-    /// The one name the certificate is for.
+    /// Returns the member identity, which is the only name in the certificate.
     pub fn identity(&self) -> String {
         pod::identity(&self.member, &self.namespace)
     }
 }
 
-/// What is known about a request.
+/// The inputs for authorizing a certificate request.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// Who asks, as the API server wrote it down.
+    /// The requesting user, as recorded by the API server.
     pub user: &'a str,
-    /// Whether they may have certificates of the GroupMember.
+    /// Whether RBAC allows the user to request certificates for the GroupMember.
     pub allowed: bool,
-    /// What the certificate is to be used for.
+    /// The requested key usages.
     pub usages: &'a [String],
-    /// The GroupMember, if there is one.
+    /// The requested GroupMember, if it exists.
     pub member: Option<&'a GroupMember>,
-    /// Its group, if there is one.
+    /// The group that the GroupMember references, if it exists.
     pub group: Option<&'a GetVpnGroup>,
-    /// Whether a pod of the GroupMember's name is a member, which goes by the same identity.
+    /// Whether a member pod has the same name as the GroupMember, and therefore the same identity.
     pub pod_has_name: bool,
 }
 
-/// The group whose authority signs.
-/// Errors: [`Refusal`]. Who may not ask learns nothing about what there is.
+/// Authorizes a certificate request and returns the group whose CA must sign the certificate.
+///
+/// # Errors
+/// Returns a [`CsrDenial`]. Permissions are checked first, so an unauthorized user cannot learn
+/// which objects exist.
 pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, Refusal> {
     let Wanted { namespace, member } = wanted;
     if !facts.allowed {

@@ -1,4 +1,4 @@
-//! Pods that their group leaves unencrypted although nobody wrote that it should.
+//! Detects pods that the group policy unintentionally leaves unencrypted.
 
 use std::net::IpAddr;
 
@@ -14,27 +14,28 @@ use crate::conditions::Finding;
 use crate::expand::{both_ways, covers};
 use crate::lists::{distinct, first_few, join};
 
-/// Condition, there while it holds: pods send unencrypted, and nothing says that they should.
+/// Condition type, present only while true: pods send unencrypted traffic without an explicit
+/// exemption.
 pub const TRAFFIC_IN_CLEAR: &str = "TrafficInClear";
-/// Its reason: no rule that encrypts has any of their addresses.
+/// Reason of the `TrafficInClear` condition: no permit rule covers any address of some pod.
 pub const NO_PERMIT_RULE: &str = "NoPermitRule";
-/// Its reason: a rule that encrypts has an address of each of them, and none has their others. Mostly these are of the other IP
-/// version.
+/// Reason of the `TrafficInClear` condition: permit rules cover only some addresses of each
+/// affected pod. Usually one IP family is missing from the rules.
 pub const ADDRESS_WITHOUT_PERMIT_RULE: &str = "AddressWithoutPermitRule";
 
-/// The interface that has the addresses of a pod's status.
+/// The interface that carries the addresses listed in a pod's status.
 const POD_INTERFACE: &str = "eth0";
 
-/// Where a pod is.
+/// A pod's name and IP addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub pod: String,
-    /// Its addresses, of both families; none before it has any.
+    /// The pod's IPv4 and IPv6 addresses. Empty until they are assigned.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Place {
-    /// The place of a pod, as its status tells it.
+    /// Reads the pod's name and the addresses in its status.
     pub fn of(pod: &Pod) -> Self {
         Self {
             pod: pod.metadata.name.clone().unwrap_or_default(),
@@ -43,18 +44,20 @@ impl Place {
     }
 }
 
-/// A pod with addresses that no rule encrypts.
+/// A pod with addresses that no permit rule covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InClear<'a> {
     pub pod: &'a str,
     pub addresses: Vec<IpAddr>,
-    /// Whether it has no other ones.
+    /// Whether all of the pod's addresses are uncovered.
     pub all: bool,
 }
 
-/// Those of `places` with an address in no rule that encrypts, by name. What is unencrypted on purpose is left out: where a
-/// Deny rule or the GroupMember's own list says so, where `direction` does, and where the group encrypts nothing, or only
-/// multicast, which anybody may receive.
+/// Returns the pods with an address that no permit rule covers, sorted by name.
+///
+/// Ignores traffic that is intentionally unencrypted because of a Deny rule, the GroupMember's
+/// `bypass` list or `direction`. Returns no pods if the group encrypts nothing, or only multicast,
+/// which any member may receive.
 pub fn uncovered<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,
@@ -66,7 +69,7 @@ pub fn uncovered<'a>(
         MemberDirection::InboundOnly => true,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => false,
     };
-    // Nothing tells the addresses of other interfaces.
+    // The pod status lists only the addresses of `eth0`, so other interfaces cannot be checked.
     if sends_clear || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
         return Vec::new();
     }
@@ -116,12 +119,12 @@ pub fn uncovered<'a>(
     found
 }
 
-/// What the GroupMember's status says about pods that [`uncovered`] finds.
+/// Returns the `TrafficInClear` condition if [`uncovered_pods`] finds any pods.
 pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> Option<Finding> {
     let mut found = uncovered(policy, member, places);
     let mut reason = ADDRESS_WITHOUT_PERMIT_RULE;
     if found.iter().any(|pod| pod.all) {
-        // The others can wait.
+        // Report only the fully uncovered pods, which are more urgent than partly covered pods.
         found.retain(|pod| pod.all);
         reason = NO_PERMIT_RULE;
     }
@@ -143,7 +146,7 @@ pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> 
     Some(Finding::new(TRAFFIC_IN_CLEAR, true, reason, message))
 }
 
-/// Rules for a flow of a member's own list, which holds for the way back as well.
+/// Converts a member's bypass flow into Deny rules for both directions.
 pub fn in_clear(flow: &Flow) -> Vec<Rule> {
     let mut rules = Vec::new();
     for any in ["0.0.0.0/0", "::/0"] {
@@ -160,18 +163,18 @@ pub fn in_clear(flow: &Flow) -> Vec<Rule> {
             destination_ports: flow.destination_ports.clone(),
             mirror: Mirror::Auto,
         };
-        // Admission let no wrong value through.
+        // Expansion cannot fail, because admission has already validated the flow.
         rules.extend(both_ways(&rule).unwrap_or_default());
     }
     rules
 }
 
-/// Whether a rule is about multicast.
+/// Returns whether the rule's destination is a multicast network.
 fn is_multicast(rule: &Rule) -> bool {
     rule.destination.network().is_multicast()
 }
 
-/// A rule that every packet between two networks fits.
+/// Returns a rule that matches every packet from `source` to `destination`.
 fn everything(source: IpNet, destination: IpNet) -> Rule {
     Rule {
         name: String::new(),

@@ -1,15 +1,18 @@
-//! Members that key servers list although their pods are gone: most of them could not say that they leave.
+//! Finds members that are still registered with the key servers although their pods are gone,
+//! usually because they could not deregister.
 
 use std::collections::BTreeMap;
 
 use crds::admin::status::MemberRow;
 use crds::pod;
 
-/// Pods that nobody knows, by name, each with its member as `rows` have it, by host name in lower case.
+/// Returns the pod name and row of each registered member whose pod no longer exists. `rows` is
+/// keyed by lowercase host name.
 ///
-/// A gateway or VM has a name of the same form, but only members in pods register from [`pod::IKE_PORT`]. Through a Service, which
-/// translates addresses, they do it from another: those are pods whose names were `seen`. `known` says whether there is a pod of
-/// a name, or a GroupMember for a machine.
+/// Gateways and VMs have identities of the same form, but only pods register from
+/// [`pod::IKE_PORT`]. A pod that registers through a Service uses a different port because of NAT,
+/// so a member also counts as a pod if `seen` returns true for its name. `exists` returns whether a
+/// pod, or a gateway's or VM's GroupMember, has a given name.
 pub fn without_pod<'a>(
     rows: &'a BTreeMap<String, MemberRow>,
     namespace: &str,
@@ -24,8 +27,10 @@ pub fn without_pod<'a>(
         .collect()
 }
 
-/// Whether a pod may be called so: labels as in host names, in lower case, with dots between them. With a shared key a member
-/// calls itself what it likes, and the name goes into the path of a request to the API server.
+/// Returns whether `name` consists of dot-separated lowercase DNS labels.
+///
+/// A member with a pre-shared key can claim any identity, and the name is used in the path of an
+/// API server request.
 fn can_name_pod(name: &str) -> bool {
     let allowed = |octet: u8| matches!(octet, b'a'..=b'z' | b'0'..=b'9' | b'-');
     name.split('.')
@@ -61,15 +66,15 @@ mod tests {
         let rows = BTreeMap::from([
             row("web-0.wan.member.getvpn", pod::IKE_PORT),
             row("web-1.wan.member.getvpn", pod::IKE_PORT),
-            // A gateway, whose name could be that of a pod, and one with a name of its own.
+            // Two gateways: one with a pod-like identity and one with a custom identity.
             row("edge.wan.member.getvpn", 848),
             row("edge.example.com", pod::IKE_PORT),
-            // Through a Service.
+            // A pod that registered through a Service.
             row("web-3.wan.member.getvpn", 4500),
-            // Of a namespace that is not looked at.
+            // A pod in a different namespace.
             row("web-2.lan.member.getvpn", pod::IKE_PORT),
             row("batch.7.wan.member.getvpn", pod::IKE_PORT),
-            // What no pod is called, and what would ask the API server for something else.
+            // Invalid pod names that would alter the API server request.
             row("?watch=true&x=.wan.member.getvpn", pod::IKE_PORT),
             row("x/../../secrets/x.wan.member.getvpn", pod::IKE_PORT),
             row("...wan.member.getvpn", pod::IKE_PORT),

@@ -1,4 +1,5 @@
-//! What happened to a GroupMember, from one status to the next: one Event for each change that nobody else tells.
+//! Derives Events from GroupMember status changes: one Event for each change that no other
+//! component reports.
 
 use crds::v1alpha1::GroupMemberStatus;
 
@@ -8,17 +9,19 @@ use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
 use crate::conditions::{MIGRATION_FAILED, STALLED, turned};
 use crate::events::{Notice, Reason};
 
-/// What is to be told. Why a pod with a sidecar has no keys is told of the pod.
+/// Returns the Events for a status change. A sidecar's failure to obtain keys is reported on its
+/// pod instead.
 pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Notice> {
     let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
     let mut refused = new(STALLED, "True");
     let failed = refused.take_if(|it| it.reason == MIGRATION_FAILED);
-    // The webhook names each pod in the network of its node.
+    // The webhook already reports each host-network pod.
     let not_allowed = new(INJECTION_ALLOWED, "False").filter(|is| is.reason != "HostNetwork");
     let without = new(REGISTERED, "False")
         .filter(|is| [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&is.reason.as_str()));
     let in_clear = new(TRAFFIC_IN_CLEAR, "True");
-    // What differs only in its note is one Event, which counts: the actions tell them apart.
+    // Events that differ only in their note are merged into one series, so distinct actions keep
+    // these Events separate.
     [
         (Reason::ResourceRefused, "Validate", refused),
         (Reason::MigrationFailed, "Migrate", failed),

@@ -1,14 +1,15 @@
-//! GroupMembers of gateways and VMs: their names are not for pods.
+//! Detects the GroupMembers of gateways and VMs, whose names pods may not use.
 //!
-//! A GroupMember without a selector may be meant for pods that name it or for a machine. It is a machine's once somebody got a
-//! certificate for it while no pod took part by it.
+//! A GroupMember without a selector can serve either pods that reference it by name or a machine.
+//! It belongs to a machine once a certificate has been issued for it while no pod used it.
 
 use crds::v1alpha1::GroupMember;
 
 use crate::conditions::Finding;
 use crate::selection::{GATEWAY, is_gateway};
 
-/// The condition of `member`; `certified` says whether a certificate was issued for it, `has_pods` whether any takes part by it.
+/// Returns the condition that marks `member` as a gateway or VM, if it applies. `certified` is
+/// whether a certificate was issued for the GroupMember, and `has_pods` is whether any pod uses it.
 pub fn finding(member: &GroupMember, certified: bool, has_pods: bool) -> Option<Finding> {
     let new = member.spec.pod_selector.is_none() && certified && !has_pods;
     (new || is_gateway(member)).then(|| {

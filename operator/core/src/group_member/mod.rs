@@ -1,4 +1,5 @@
-//! GroupMembers: what is reported about the pods that take part, and who gets a certificate without a pod.
+//! GroupMember logic: status reporting for member pods, and certificate issuance for members that
+//! are not pods.
 
 pub mod certificate;
 pub mod coverage;

@@ -1,4 +1,4 @@
-//! Pods with a sidecar, as far as their status tells.
+//! Derives the state of member pods from their Pod objects.
 
 use std::net::IpAddr;
 
@@ -11,39 +11,41 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::labels;
 use crate::selection::{PodLabels, Selectors};
 
-/// For how many seconds a new pod may be without keys before that is a fault.
+/// Grace period in seconds during which a new pod may be without keys.
 const STARTING_SECONDS: i64 = 60;
 
-/// Reason of a pod, and of its GroupMember, while the agent that should run its member does not run.
+/// Reason reported for a pod and its GroupMember while the node agent that should run the pod's
+/// member is down.
 pub const NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
 
-/// A pod with a sidecar.
+/// The state of a pod that has a member, either as a sidecar or on its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberPod {
     pub name: String,
-    /// Its identity among pods.
+    /// The pod's `metadata.uid`.
     pub uid: String,
-    /// Its address; none before it has one.
+    /// The pod's primary IP address, or `None` until one is assigned.
     pub address: Option<IpAddr>,
-    /// The node it runs on; none before it is scheduled.
+    /// The pod's node, or `None` until the pod is scheduled.
     pub node: Option<String>,
-    /// When it was made.
+    /// The pod's creation time.
     pub made: Option<Time>,
-    /// Whether it does its work and ends, as that of a Job does.
+    /// Whether the pod runs to completion, like the pod of a Job.
     pub ends: bool,
-    /// Whether the sidecar says that it holds keys and receives.
+    /// Whether the member is ready, meaning that it has keys and can receive traffic.
     pub ready: bool,
-    /// Whether its member runs outside of it, by the agent of its node.
+    /// Whether the node agent runs the pod's member, instead of a sidecar.
     pub on_node: bool,
-    /// Image of the sidecar; none for a pod whose sidecar was taken away.
+    /// The sidecar's image, or `None` if the pod has no sidecar container.
     pub sidecar_image: Option<String>,
-    /// Why the sidecar does not run, in one CamelCase word.
+    /// The CamelCase reason why the sidecar is not running.
     pub waiting: Option<String>,
-    /// Whether the sidecar ended because there is no TUN device.
+    /// Whether the sidecar exited because there is no TUN device.
     pub no_tun_device: bool,
 }
 
-/// Those of `members` by which the pod takes part, or is to: it was made with them, or has a sidecar and is chosen by them since.
+/// Returns the GroupMembers that `pod` belongs to. These are the GroupMembers it was injected for
+/// and, if it is a member pod, any that select it now.
 pub fn concerned<'a>(pod: &Pod, members: &Selectors<'a>) -> Vec<&'a GroupMember> {
     let mut concerned = if labels::role(&pod.metadata) == Some(labels::MEMBER) {
         choosing(&pod.metadata, members)
@@ -58,27 +60,28 @@ pub fn concerned<'a>(pod: &Pod, members: &Selectors<'a>) -> Vec<&'a GroupMember>
     concerned
 }
 
-/// Whether the GroupMember called `member` is one of those that [`concerned`] finds.
+/// Returns whether [`group_members_for_pod`] includes the GroupMember named `member`.
 pub fn is_concerned(pod: &Pod, member: &str, members: &Selectors<'_>) -> bool {
     concerned(pod, members)
         .iter()
         .any(|one| one.metadata.name.as_deref() == Some(member))
 }
 
-/// Whether the pod became a member by a GroupMember that is gone, and none of `members` has taken it over. It goes on until it
-/// is restarted.
+/// Returns whether a member pod's GroupMember was deleted and no other GroupMember selects the pod.
+/// Such a pod remains a member until it is restarted.
 pub fn is_left_behind(pod: &Pod, members: &Selectors<'_>) -> bool {
     labels::role(&pod.metadata) == Some(labels::MEMBER)
         && !is_going(pod)
         && concerned(pod, members).is_empty()
 }
 
-/// Whether the pod's member runs outside of it, by the agent of its node.
+/// Returns whether the node agent runs the pod's member, instead of a sidecar.
 pub fn has_member_on_node(pod: &Pod) -> bool {
     labels::annotation(&pod.metadata, ANNOTATION).is_some()
 }
 
-/// Returns whether the pod has a sidecar with the capability that it needs to encrypt.
+/// Returns whether the pod has a sidecar with the `NET_ADMIN` capability, which encryption
+/// requires.
 pub fn has_sidecar(pod: &Pod) -> bool {
     let sidecars = containers(pod).filter(|container| container.name == CONTAINER);
     let added = sidecars.filter_map(|it| {
@@ -92,7 +95,7 @@ pub fn has_sidecar(pod: &Pod) -> bool {
     added.flatten().any(|capability| capability == "NET_ADMIN")
 }
 
-/// Returns whether the pod has an init container that has yet to see its member ready.
+/// Returns whether the pod's init container is still waiting for the member to become ready.
 fn waits_for_member(pod: &Pod) -> bool {
     let statuses = pod
         .status
@@ -104,14 +107,15 @@ fn waits_for_member(pod: &Pod) -> bool {
     waiting.any(|status| !status.ready)
 }
 
-/// Whether everything in a pod has ended for good. One that is being deleted may still work.
+/// Returns whether the pod's phase is `Succeeded` or `Failed`. A pod that is only being deleted may
+/// still be running.
 pub fn has_ended(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// Whether a pod has ended or is being deleted.
+/// Returns whether a pod has finished or is being deleted.
 pub fn is_going(pod: &Pod) -> bool {
     has_ended(pod) || pod.metadata.deletion_timestamp.is_some()
 }
@@ -125,7 +129,7 @@ pub fn has_network(pod: &Pod) -> bool {
 pub fn workload(pod: &Pod) -> Option<(&str, &str)> {
     let owners = pod.metadata.owner_references.as_ref()?;
     let owner = owners.iter().find(|it| it.controller == Some(true))?;
-    // The ReplicaSet of a Deployment has the Deployment's name and this hash.
+    // A Deployment's ReplicaSet is named `<deployment>-<pod-template-hash>`.
     let hash =
         labels::get(&pod.metadata, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
     Some(
@@ -136,13 +140,13 @@ pub fn workload(pod: &Pod) -> Option<(&str, &str)> {
     )
 }
 
-/// Whether the condition `Ready` of a pod holds.
+/// Returns whether the pod's `Ready` condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
-/// The addresses of a pod, the primary one first.
+/// Returns the pod's IP addresses, with the primary address first.
 pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     if let Some(status) = &pod.status {
@@ -158,26 +162,28 @@ pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
     found
 }
 
-/// All containers of a pod, in the order in which they start.
+/// Returns the pod's init containers, followed by its regular containers.
 pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.iter();
     spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers))
 }
 
-/// Whether a pod has no member any more: it has ended, or has left while it runs.
+/// Returns whether the pod is no longer a member, because it has finished or has opted out while
+/// running.
 pub fn has_departed(pod: &Pod) -> bool {
     let inject = labels::get(&pod.metadata, labels::INJECT);
     let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::DISABLED);
     has_left || has_ended(pod)
 }
 
-/// Whether a pod is made for work that ends.
+/// Returns whether the pod's restart policy lets it run to completion.
 fn ends(spec: &PodSpec) -> bool {
     let policy = spec.restart_policy.as_deref();
     matches!(policy, Some("Never" | "OnFailure"))
 }
 
-/// Whether a pod's work is done and only its sidecars end.
+/// Returns whether all main containers of a run-to-completion pod have exited, leaving only
+/// sidecars to stop.
 fn is_ending(pod: &Pod) -> bool {
     if !pod.spec.as_ref().is_some_and(ends) {
         return false;
@@ -191,7 +197,7 @@ fn is_ending(pod: &Pod) -> bool {
     containers.is_some_and(|all| !all.is_empty() && all.iter().all(ended))
 }
 
-/// How many of `pods` the GroupMember called `member`, one of `members`, chooses although they can have no sidecar.
+/// Counts the pods that the GroupMember named `member` selects but that cannot have a sidecar.
 pub fn outsiders<'a>(
     pods: impl IntoIterator<Item = &'a Pod>,
     member: &str,
@@ -205,8 +211,9 @@ pub fn outsiders<'a>(
         .count()
 }
 
-/// The names of those of `pods` that the GroupMember called `member`, one of `members`, chooses although the injector never
-/// saw them: they were made before there was the GroupMember or the label of the namespace, and send unencrypted.
+/// Returns the sorted names of the pods that the GroupMember named `member` selects but that the
+/// webhook never processed. Such pods predate the GroupMember or the namespace label, and send
+/// unencrypted traffic.
 pub fn without_sidecar<'a>(
     pods: impl IntoIterator<Item = &'a ObjectMeta>,
     member: &str,
@@ -222,20 +229,21 @@ pub fn without_sidecar<'a>(
     names
 }
 
-/// Whether the GroupMember called `member`, one of `members`, chooses a pod.
+/// Returns whether the GroupMember named `member` selects `pod`.
 fn chooses(member: &str, members: &Selectors<'_>, pod: &ObjectMeta) -> bool {
     let chosen = choosing(pod, members);
     let mut names = chosen.iter().map(|one| one.metadata.name.as_deref());
     names.any(|name| name == Some(member))
 }
 
-/// Those of `members` that choose a pod.
+/// Returns the GroupMembers that select `pod`.
 fn choosing<'a>(pod: &ObjectMeta, members: &Selectors<'a>) -> Vec<&'a GroupMember> {
     members.of_pod(PodLabels::of(pod)).unwrap_or_default()
 }
 
 impl MemberPod {
-    /// The view of a pod; none for one that has ended or is about to.
+    /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
+    /// down.
     pub fn new(pod: &Pod) -> Option<Self> {
         if is_going(pod) || is_ending(pod) {
             return None;
@@ -278,27 +286,29 @@ impl MemberPod {
         })
     }
 
-    /// Whether its member is registered. The key servers know best: `listed` is what they say, none while they cannot be
-    /// asked. The probe tells whether the keys are there. What the member said of itself counts for nothing here: it may be
-    /// older, and another replica of the operator may have heard something newer.
+    /// Returns whether the pod's member is registered.
+    ///
+    /// `listed` is whether the key servers list the member, or `None` if they cannot be queried.
+    /// The readiness probe shows whether the member has keys. The member's own report is ignored:
+    /// it may be stale, because another operator replica may have received a newer report.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }
 
-    /// Records that no agent runs on the pod's node, so that its member does not run either.
+    /// Marks the pod as not ready because its node has no running agent to host the member.
     pub fn lose_agent(&mut self) {
         self.ready = false;
         self.waiting = Some(NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
-    /// Whether it has not had the time to register yet.
+    /// Returns whether the pod is still within its grace period for registering.
     pub fn is_new(&self, now: &Time) -> bool {
         let made = self.made.as_ref().map(|made| made.0.as_second());
         made.is_some_and(|made| now.0.as_second().saturating_sub(made) < STARTING_SECONDS)
     }
 }
 
-/// Whether the last words of a container are about the TUN device.
+/// Returns whether the container's termination message reports a missing TUN device.
 fn found_no_tun_device(container: &ContainerStatus) -> bool {
     let states = [&container.state, &container.last_state];
     states

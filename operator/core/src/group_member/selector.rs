@@ -1,4 +1,5 @@
-//! Selectors that fit no pod: often a label is misspelt, and what it was meant for runs unencrypted.
+//! Detects selectors that match no pod. The cause is often a misspelt label, which leaves the
+//! intended pods unencrypted.
 
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -7,12 +8,12 @@ use crate::conditions::Finding;
 use crate::labels;
 use crate::lists::{distinct, first_few, join};
 
-/// Condition, there while it holds: no pod of the namespace has the labels that are asked for.
+/// Condition type, present only while true: no pod in the namespace matches the selector.
 pub const NO_MATCHING_PODS: &str = "NoMatchingPods";
-/// Its reason.
+/// Reason of the `NoMatchingPods` condition.
 pub const SELECTOR_FITS_NO_POD: &str = "SelectorFitsNoPod";
 
-/// Labels that controllers write, each time others.
+/// Labels with controller-generated values, which are useless as selector suggestions.
 const GENERATED: [&str; 6] = [
     "apps.kubernetes.io/pod-index",
     "batch.kubernetes.io/controller-uid",
@@ -22,8 +23,8 @@ const GENERATED: [&str; 6] = [
     "statefulset.kubernetes.io/pod-name",
 ];
 
-/// What the GroupMember's status says when its labels are on none of `pods`, those of its namespace. One that has ended
-/// counts: its like comes again.
+/// Returns the `NoMatchingPods` condition if the selector matches none of the namespace's `pods`.
+/// Finished pods count as matches, because their workload will create similar pods.
 pub fn finding(member: &GroupMember, pods: &[ObjectMeta]) -> Option<Finding> {
     let wanted = &member.spec.pod_selector.as_ref()?.match_labels;
     let all = || pods.iter().map(labels::of);
@@ -39,7 +40,8 @@ pub fn finding(member: &GroupMember, pods: &[ObjectMeta]) -> Option<Finding> {
         let found = of_others.flatten().filter(|(label, _)| take(label));
         first_few(distinct(found.map(write)))
     };
-    // Other values of the same labels are the likeliest.
+    // Prefer suggesting other values of the selector's own label keys, because a wrong value is the
+    // most likely mistake.
     let near = those(&|label| wanted.contains_key(label))
         .or_else(|| those(&|label| !GENERATED.contains(&label) && !label.contains("getvpn.dev/")));
     let here = match near {

@@ -1,4 +1,4 @@
-//! The status of a GroupMember.
+//! Computes the status of a GroupMember.
 
 use std::collections::BTreeMap;
 
@@ -22,60 +22,61 @@ use crate::lists::{first_few, join};
 use crate::rejection::{Reason, Rejection};
 use crate::versions::{self, Told};
 
-/// Pods may take part.
+/// Condition type: members can be injected into the selected pods.
 pub const INJECTION_ALLOWED: &str = "InjectionAllowed";
-/// All pods hold keys.
+/// Condition type: all pods are registered and have keys.
 pub const REGISTERED: &str = "Registered";
-/// All pods hold the present policy.
+/// Condition type: all pods have the current group policy.
 pub const POLICY_IN_SYNC: &str = "PolicyInSync";
-/// All pods have the present sidecar.
+/// Condition type: all pods run the current sidecar image.
 pub const VERSION_CURRENT: &str = "VersionCurrent";
-/// A pod's sidecar does not know something that is asked of it.
+/// Condition type: a pod's sidecar is too old to support a configured feature.
 pub const SIDECAR_TOO_OLD: &str = "SidecarTooOld";
-/// Rekeys of the group go by multicast, and a pod cannot receive any.
+/// Condition type: the group uses multicast rekeys, but a pod cannot receive multicast.
 pub const MULTICAST_UNAVAILABLE: &str = "MulticastUnavailable";
 
-/// Reason of [`REGISTERED`], and of a pod that is not in order: there is no sidecar.
+/// Reason for [`REGISTERED`] and for an unhealthy pod: a selected pod has no sidecar.
 pub(super) const NO_SIDECAR: &str = "NoSidecar";
-/// Reason of [`REGISTERED`]: there is nobody who could be.
+/// Reason for [`REGISTERED`]: the GroupMember has no pods.
 const NO_PODS: &str = "NoPods";
-/// Reason of [`REGISTERED`]: those that are not are new.
+/// Reason for [`REGISTERED`]: all unregistered pods are still starting.
 pub const PODS_STARTING: &str = "PodsStarting";
-/// What a member reports that a key server knows and does not admit.
+/// The reason that a member reports when a key server authenticates it but denies access to the
+/// group.
 const NOT_AUTHORIZED: &str = "NotAuthorized";
-/// Examples in a status.
+/// Maximum number of unhealthy pods listed in a status.
 const MOST_EXAMPLES: usize = 10;
-/// Addresses in a status.
+/// Maximum number of pod addresses listed in a status.
 const MOST_ADDRESSES: usize = 64;
-/// Letters of a selector in a status.
+/// Maximum length of the selector in a status, in characters.
 const LONGEST_SELECTOR: usize = 8192;
 
-/// Everything known about a GroupMember.
+/// The inputs for computing a GroupMember's status.
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
     pub member: &'a GroupMember,
     pub now: Time,
-    /// Why it was not accepted.
+    /// The validation error, if the GroupMember was rejected.
     pub rejection: Option<&'a Rejection>,
-    /// Its group, if there is one.
+    /// The referenced group, if it exists.
     pub group: Option<&'a GetVpnGroup>,
-    /// Its pods, by name.
+    /// The GroupMember's pods, sorted by name.
     pub pods: &'a [MemberPod],
-    /// Names of pods that it chooses and that the injector never saw.
+    /// Names of the selected pods that the webhook never processed.
     pub without_sidecar: &'a [String],
-    /// Members that are registered with the group's key servers, by host name in lower case; `None` while nobody could
-    /// ask.
+    /// The members registered with the group's key servers, keyed by lowercase host name. `None` if
+    /// the key servers could not be queried.
     pub registered: Option<&'a BTreeMap<String, MemberRow>>,
-    /// What pods said, by `metadata.uid`.
+    /// The pods' reports, keyed by `metadata.uid`.
     pub reports: &'a BTreeMap<String, MemberReport>,
-    /// Image of the sidecar that new pods get.
+    /// The sidecar image that is injected into new pods.
     pub sidecar_image: &'a str,
-    /// Whether its pods can get sidecars.
+    /// The `InjectionAllowed` condition.
     pub injection: Finding,
 }
 
 impl Facts<'_> {
-    /// Number of its group.
+    /// Returns the ID of the referenced group.
     fn group_id(&self) -> Option<u32> {
         self.group
             .and_then(|group| u32::try_from(group.spec.group_id).ok())
@@ -89,9 +90,9 @@ struct Judged<'a> {
     stale: bool,
     outdated: bool,
     fail_closed_active: bool,
-    /// What the group protects goes unencrypted.
+    /// Whether the pod sends traffic unencrypted that the group policy protects.
     exposed: bool,
-    /// Why it is not in order.
+    /// The reason why the pod is unhealthy, if it is.
     reason: Option<String>,
 }
 
@@ -99,7 +100,7 @@ pub fn status(facts: &Facts<'_>) -> GroupMemberStatus {
     status_with(facts, Vec::new())
 }
 
-/// The status with what was `noticed` besides: conditions that are there while they hold.
+/// Computes the status and appends `extra_conditions`, which are present only while they are true.
 pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatus {
     let previous = facts.member.status.clone().unwrap_or_default();
     let generation = facts.member.metadata.generation.unwrap_or(0);
@@ -128,14 +129,15 @@ pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatu
     }
 }
 
-/// The labels that choose the pods, as kubectl writes them.
+/// Formats the pod selector in kubectl's `key=value,...` syntax.
 fn selector(member: &GroupMember) -> Option<String> {
     let labels = &member.spec.pod_selector.as_ref()?.match_labels;
     let all = labels.iter().map(|(key, value)| format!("{key}={value}"));
     Some(join(all, ",").chars().take(LONGEST_SELECTOR).collect())
 }
 
-/// Where the first pods are, by name: the watch tells them in no order of their own.
+/// Returns the addresses of the first `MAX_ADDRESSES` pods. Sorts by pod name, because the watch
+/// order is not stable.
 fn addresses(pods: &[MemberPod]) -> Vec<String> {
     let mut known: Vec<_> = pods
         .iter()
@@ -201,7 +203,8 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
         };
         Finding::new(STALLED, true, reason, rejection.fault())
     });
-    // An older sidecar works; it is shown and waits for its pod's next start.
+    // An outdated sidecar still works and is replaced when its pod restarts, so it does not affect
+    // `Ready`.
     let fault = stalled.iter().chain(&parts).chain(&noticed).find(|part| {
         (part.holds == Holds::False && part.kind != VERSION_CURRENT)
             || part.kind == STALLED
@@ -234,7 +237,8 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
     findings
 }
 
-/// A pod without a sidecar gives the reason: it sends unencrypted, and only somebody's hand ends that.
+/// Returns the `Registered` condition. Pods without a sidecar take precedence as the reason,
+/// because they send unencrypted traffic until a user intervenes.
 fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     let others = of_sidecars(facts, pods);
     let names = facts.without_sidecar.iter();
@@ -282,7 +286,8 @@ fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     let refused = missing
         .iter()
         .any(|pod| pod.reason.as_deref() == Some(NOT_AUTHORIZED));
-    // Jobs and roll-outs bring new pods all the time.
+    // Jobs and rollouts create pods constantly, so pods that are still starting do not make the
+    // condition false.
     let before = was_registered(facts);
     let starts = |pod: &&Judged<'_>| (before || pod.pod.ends) && pod.pod.is_new(&facts.now);
     if !refused && missing.iter().all(starts) {
@@ -306,7 +311,7 @@ fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     Finding::new(REGISTERED, false, reason, message)
 }
 
-/// Whether all pods were registered the last time.
+/// Returns whether the previous status reported all pods as registered.
 fn was_registered(facts: &Facts<'_>) -> bool {
     let before = facts.member.status.as_ref();
     before.is_some_and(|status| {
@@ -345,7 +350,8 @@ fn version(pods: &[Judged<'_>]) -> Finding {
     Finding::new(VERSION_CURRENT, false, "RestartRequired", message)
 }
 
-/// Pods whose sidecar does not know what the group or the GroupMember asks for.
+/// Returns the `SidecarTooOld` condition if a sidecar lacks a feature that the group or the
+/// GroupMember requires.
 fn too_old(facts: &Facts<'_>) -> Option<Finding> {
     let told = facts.pods.iter().filter_map(|pod| {
         let report = facts.reports.get(&pod.uid)?;
@@ -359,7 +365,8 @@ fn too_old(facts: &Facts<'_>) -> Option<Finding> {
         .map(|message| Finding::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
 }
 
-/// Pods that are asked to enforce NetworkPolicies, and whose sidecar is from before it could.
+/// Returns a message listing the pods that must enforce NetworkPolicies but whose sidecar is too
+/// old to do so.
 fn without_network_policies(facts: &Facts<'_>) -> Option<String> {
     let enforces = |pod: &MemberPod| {
         let report = facts.reports.get(&pod.uid);
@@ -371,7 +378,8 @@ fn without_network_policies(facts: &Facts<'_>) -> Option<String> {
     asked.then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
 }
 
-/// Pods that cannot hear the group's rekeys, because the interface towards the key servers carries no multicast.
+/// Returns the `MulticastUnavailable` condition if pods cannot receive rekeys because their
+/// interface towards the key servers lacks multicast.
 fn multicast(facts: &Facts<'_>) -> Option<Finding> {
     let rekey = &facts.group?.spec.rekey;
     if rekey.transport != RekeyTransport::Multicast {
@@ -395,7 +403,7 @@ fn multicast(facts: &Facts<'_>) -> Option<Finding> {
     Some(Finding::new(MULTICAST_UNAVAILABLE, true, reason, message))
 }
 
-/// Names a pod and its node.
+/// Formats a pod's name and node for a message.
 fn place(pod: &MemberPod) -> String {
     match &pod.node {
         Some(node) => format!("`{}` on node `{node}`", pod.name),
@@ -403,7 +411,8 @@ fn place(pod: &MemberPod) -> String {
     }
 }
 
-/// The first few that are not in order, with the time since when.
+/// Returns up to `MAX_UNHEALTHY_PODS` unhealthy pods, each with the time at which its problem was
+/// first seen.
 fn unhealthy(pods: &[Judged<'_>], previous: &[UnhealthyPod], now: &Time) -> Vec<UnhealthyPod> {
     let faulty = pods
         .iter()

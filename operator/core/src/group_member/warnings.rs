@@ -1,24 +1,25 @@
-//! What a GroupMember may say and probably does not mean.
+//! Warnings about GroupMember settings that are valid but probably unintended.
 
 use crds::v1alpha1::{FailureMode, Flow, GroupMember, LocalBypass, PortRange, Protocol};
 
 use crate::labels;
 
-/// Ports by which machines are managed: SSH and HTTPS.
+/// Management ports: SSH and HTTPS.
 const MANAGEMENT_PORTS: [u16; 2] = [22, 443];
-/// A port from which clients ask on every system (RFC 6335 §6).
+/// A representative ephemeral client port (RFC 6335 §6).
 const CLIENT_PORT: u16 = 49_152;
 /// IP protocol number of TCP.
 const TCP: i32 = 6;
 
-/// Advice, one sentence each.
+/// Returns the warnings for `member`, one sentence each.
 pub fn member_warnings(member: &GroupMember) -> Vec<String> {
     let mut words = lockout(member);
     words.extend(unfreed_bypass(member));
     words
 }
 
-/// A machine that fails closed, and that nobody can reach to set it right before its first registration.
+/// Warns if a fail-closed machine allows no management access before its first registration, which
+/// could lock out its administrator.
 fn lockout(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS);
@@ -28,7 +29,7 @@ fn lockout(member: &GroupMember) -> Vec<String> {
     }
     let closed = spec.fail_closed.as_ref();
     let freed = closed.map(|closed| closed.allow_clear.as_slice());
-    // A group's bypass is free before the registration as well, unless that was switched off.
+    // `bypass` flows are also allowed before registration, unless `localBypass` is `Exclude`.
     let bypass = match closed.map(|closed| closed.local_bypass) {
         Some(LocalBypass::Exclude) => &[],
         Some(LocalBypass::Include) | None => spec.bypass.as_slice(),
@@ -44,7 +45,7 @@ fn lockout(member: &GroupMember) -> Vec<String> {
     )]
 }
 
-/// Whether a flow, as the machine sends it, carries answers of its SSH or HTTPS server.
+/// Returns whether the outbound `flow` matches responses from the machine's SSH or HTTPS server.
 fn manages(flow: &Flow) -> bool {
     let holds_tcp = match flow.protocol {
         Protocol::Any => flow.protocol_number.is_none_or(|number| number == TCP),
@@ -55,7 +56,7 @@ fn manages(flow: &Flow) -> bool {
         && hold_any(&flow.destination_ports, &[CLIENT_PORT])
 }
 
-/// Whether one of `ports` is in a flow's ranges; without any range all ports are.
+/// Returns whether `ranges` contains any of `ports`. An empty `ranges` matches all ports.
 fn hold_any(ranges: &[PortRange], ports: &[u16]) -> bool {
     let holds = |range: &PortRange| {
         let (first, last) = range.0.split_once('-').unwrap_or((&range.0, &range.0));
@@ -66,7 +67,7 @@ fn hold_any(ranges: &[PortRange], ports: &[u16]) -> bool {
     ranges.is_empty() || ranges.iter().any(holds)
 }
 
-/// Flows that stay unencrypted, but not before the first registration.
+/// Warns about `bypass` flows that fail-close drops until the first registration.
 fn unfreed_bypass(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(closed) = &spec.fail_closed else {

@@ -1,4 +1,5 @@
-//! Whether pods of a GroupMember can get sidecars: its condition `InjectionAllowed`.
+//! Computes a GroupMember's `InjectionAllowed` condition, which reports whether its pods can be
+//! injected.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +7,33 @@ use crate::conditions::Finding;
 use crate::group_member::status::INJECTION_ALLOWED;
 use crate::labels::{self, POD_SECURITY};
 
-/// What is known about the place of a GroupMember.
+/// The inputs for a GroupMember's `InjectionAllowed` condition.
 #[derive(Clone, Copy, Debug)]
 pub struct Circumstances<'a> {
-    /// Whether it is about pods: it chooses some, or some take part by it. That of a gateway is not.
+    /// Whether the GroupMember selects pods or is used by pods. False for a gateway.
     pub about_pods: bool,
-    /// Labels of the namespace; `None` when they cannot be read, as the operator looks after some namespaces only.
+    /// The namespace's labels. `None` if the operator cannot read them because it watches only
+    /// specific namespaces.
     pub namespace: Option<&'a BTreeMap<String, String>>,
-    /// Whether its members run outside of their pods.
+    /// Whether the GroupMember has `placement: Node`.
     pub on_node: bool,
-    /// Whether nodes have agents, which run these.
+    /// Whether node agents are installed.
     pub node_agents: bool,
-    /// Whether the webhook is served. Without it users put sidecars into their manifests.
+    /// Whether the injection webhook is enabled. Without the webhook, users add the sidecar to
+    /// their manifests.
     pub webhook: bool,
-    /// Pods that the GroupMember chooses and that use their node's network.
+    /// Number of selected pods that use the host network.
     pub host_network: usize,
-    /// Pods whose sidecar found no TUN device.
+    /// Number of pods whose sidecar found no TUN device.
     pub no_tun_device: usize,
 }
 
-/// Whether pods get a member at all, be it not every one.
+/// Returns whether the `InjectionAllowed` condition lets the webhook inject at least some pods.
 pub fn admits_pods(allowed: &Finding) -> bool {
     matches!(allowed.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
 }
 
-/// Judges the circumstances; what concerns every pod comes first.
+/// Returns the `InjectionAllowed` condition. Problems that affect every pod take precedence.
 pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
     let not = |reason, message: String| Finding::new(INJECTION_ALLOWED, false, reason, message);
     let fine = |reason, message: &str| Finding::new(INJECTION_ALLOWED, true, reason, message);

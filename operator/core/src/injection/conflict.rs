@@ -1,4 +1,4 @@
-//! GroupMembers that cannot be in one pod.
+//! Detects GroupMembers that cannot be combined in one pod.
 
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlacement};
@@ -9,8 +9,8 @@ use crate::rejection::Rejection;
 use crate::selection::name;
 use crate::sharing::GroupKey;
 
-/// Why a set of GroupMembers cannot be in one pod. Nothing is resolved by order of names: a pod with a conflict is
-/// refused.
+/// The reason why a set of GroupMembers cannot be combined in one pod. The pod is rejected;
+/// conflicts are never resolved by name order.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -19,7 +19,7 @@ pub enum Conflict {
     NoGroup { member: String, group: String },
     #[error(transparent)]
     NotAllowed(Rejection),
-    /// An agent reads no Secrets of users.
+    /// Node agents do not read users' Secrets, so they cannot use a pre-shared key.
     #[error(
         "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which agents of nodes do not have; use certificates, or `placement: Sidecar`"
     )]
@@ -40,7 +40,7 @@ pub enum Conflict {
         other: String,
         number: i32,
     },
-    /// Two want different things of the pod as a whole.
+    /// Two GroupMembers disagree on a pod-wide setting.
     #[error(
         "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which a pod has only once; make them equal"
     )]
@@ -60,7 +60,7 @@ pub enum Conflict {
     },
 }
 
-/// What keeps `members` from being in one pod, if anything.
+/// Returns the first conflict that prevents `members` from being combined in one pod.
 pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Conflict> {
     let mut groups: Vec<(&GroupMember, &GetVpnGroup)> = Vec::new();
     for member in members {
@@ -131,7 +131,7 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
     None
 }
 
-/// The first field that a pod has only once and in which two members differ.
+/// Returns the first pod-wide field in which two GroupMembers differ.
 fn differing(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
     let (one, other) = (&one.spec, &other.spec);
     let sorted = |interfaces: &[String]| {
@@ -160,8 +160,8 @@ fn differing(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
     .find_map(|(differs, field)| differs.then_some(field))
 }
 
-/// The rules by which a group encrypts, with those for the way back. Rules that no admission let through encrypt
-/// nothing.
+/// Returns the group's name and its permit rules, including mirror rules. Invalid rules are
+/// skipped, because they encrypt nothing.
 fn permits(group: &GetVpnGroup, catalog: &Catalog<'_>) -> (String, Vec<Rule>) {
     let group = GroupKey::of(group);
     let rules = catalog

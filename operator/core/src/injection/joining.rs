@@ -1,4 +1,4 @@
-//! GroupMembers that began to choose a pod after it was made.
+//! Handles GroupMembers that start to select a pod after its creation.
 
 use crds::pod::{CONTAINER, PRE_SHARED_KEY_DIRECTORY};
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember};
@@ -9,17 +9,19 @@ use crate::group::age;
 use crate::group_member::pods::containers;
 use crate::selection::{belongs, name};
 
-/// By which GroupMembers a running pod takes part.
+/// The GroupMembers that apply to a running pod, and those that cannot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Joined<'a> {
     pub members: Vec<&'a GroupMember>,
-    /// The others, the oldest first.
+    /// The GroupMembers that select the pod but whose groups it cannot join, oldest first.
     pub left_out: Vec<&'a GroupMember>,
 }
 
-/// Of the GroupMembers that choose `pod` now, those by which it takes part: the ones it was made with, and of the others all
-/// that it can join as it is, the older before the newer. A mistake in one must not keep the pod from what it needs for its
-/// other groups.
+/// Determines which of the GroupMembers that currently select `pod` apply to it.
+///
+/// The GroupMembers that the pod was injected for always apply. The rest are added, oldest first,
+/// if the pod can join their groups without being recreated. A misconfigured GroupMember must not
+/// affect the pod's other groups.
 pub fn joined<'a>(pod: &Pod, chosen: &[&'a GroupMember], catalog: &Catalog<'_>) -> Joined<'a> {
     let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = chosen
         .iter()
@@ -28,7 +30,7 @@ pub fn joined<'a>(pod: &Pod, chosen: &[&'a GroupMember], catalog: &Catalog<'_>) 
     let mut left_out = Vec::new();
     for member in later {
         let joins = catalog.group_of(member).is_some_and(|group| {
-            // The sidecar tells groups apart by their numbers.
+            // The sidecar identifies groups by ID, so the IDs must be unique within a pod.
             let mut known = members.iter().filter_map(|other| catalog.group_of(other));
             !known.any(|other| other.spec.group_id == group.spec.group_id)
                 && can_authenticate(pod, group)
@@ -43,7 +45,8 @@ pub fn joined<'a>(pod: &Pod, chosen: &[&'a GroupMember], catalog: &Catalog<'_>) 
     Joined { members, left_out }
 }
 
-/// Whether the pod has what it proves itself with to `group`. Certificates come to it; Secrets are mounted when it is made.
+/// Returns whether the pod can obtain credentials for `group`. Certificates are issued at runtime,
+/// but a pre-shared key Secret can be mounted only at pod creation.
 fn can_authenticate(pod: &Pod, group: &GetVpnGroup) -> bool {
     if group.spec.authentication.mode == AuthenticationMode::Certificate {
         return true;

@@ -1,8 +1,8 @@
-//! The sidecar that is put into a pod before the pod is stored.
+//! Sidecar injection for the mutating admission webhook.
 //!
-//! [`decide`] looks at a pod as the API server sends it, raw, and at the objects of its namespace. What it adds, it adds
-//! by operations that name a place and a value, so that fields it does not know survive, and a pod that has its sidecar
-//! already is left alone: the same pod always gives the same octets.
+//! [`decide`] inspects the raw pod JSON from the API server and the objects in the pod's namespace.
+//! Changes are JSON Patch `add` operations, so unknown fields are preserved. A pod that already has
+//! its sidecar is not modified. The same pod always yields the same patch.
 
 mod allowed;
 mod conflict;
@@ -30,24 +30,26 @@ pub use on_node::{joining, leaving};
 pub use patch::Addition;
 pub use sidecar::{Defect, OperatorIdentity, Template, TunDevice, defect};
 
-/// The admission policies that catch what no webhook sees: manifests of ValidatingAdmissionPolicy objects and their
-/// bindings.
+/// Manifests of the ValidatingAdmissionPolicies and bindings that check the requests that the
+/// webhook does not see.
 pub const ADMISSION_POLICIES: &str = include_str!("admission_policies.yaml");
 
 /// Names of the MutatingWebhookConfigurations for namespaces labelled `enabled` and `protect`.
 pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
 
-/// What is wrong where a member is to run on its node and nodes have no agents, and what to do.
+/// Error message for `placement: Node` when node agents are not installed.
 const NO_NODE_AGENT: &str =
     "`placement: Node` needs an agent on each node: install getvpn with `nodeAgent.enabled=true`";
 
-/// Path at which pods are changed.
+/// URL path of the pod mutation webhook.
 pub const WEBHOOK_PATH: &str = "/mutate-pods";
 
-/// The path for namespaces with the label value [`labels::PROTECT`]. With a path of its own, the decision does not depend on a watch.
+/// URL path of the webhook for namespaces labelled [`labels::PROTECT`]. A separate path means that
+/// the decision does not depend on a namespace watch.
 pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
-/// The objects of one namespace, arranged so that what concerns a pod is found without a look at each of them.
+/// The objects of one namespace, indexed to find a pod's GroupMembers and groups without a full
+/// scan.
 #[derive(Clone, Debug)]
 pub struct Catalog<'a> {
     pub members: Selectors<'a>,
@@ -69,7 +71,8 @@ impl<'a> Catalog<'a> {
         catalog.with_groups(groups, associations)
     }
 
-    /// Adds groups and their SecurityAssociations. The caller has checked that the groups allow this namespace.
+    /// Adds groups and their SecurityAssociations. The caller has checked that the groups allow
+    /// this namespace.
     pub fn with_groups(
         mut self,
         groups: &'a [impl Borrow<GetVpnGroup>],
@@ -83,12 +86,13 @@ impl<'a> Catalog<'a> {
         self
     }
 
-    /// Returns the group that a GroupMember names, if it exists and allows the GroupMember.
+    /// Returns the group that a GroupMember references, if the group exists and allows the
+    /// GroupMember.
     pub fn group_of(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
         self.check(member).ok()
     }
 
-    /// Like [`Self::group_of`], with the reason.
+    /// Like [`Self::group_of`], but returns the reason on failure.
     pub fn check(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
         let wanted = GroupKey::of_member(member);
         let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
@@ -108,74 +112,75 @@ impl<'a> Catalog<'a> {
     }
 }
 
-/// What happens to a pod.
+/// The webhook's decision for a pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
-    /// It is none of ours: no GroupMember chooses it, or it opted out.
+    /// No GroupMember selects the pod, or the pod opted out.
     NotSelected,
-    /// It has its sidecar.
+    /// The pod already has its sidecar.
     AlreadyInjected,
-    /// It gets a sidecar.
+    /// The pod is admitted with an injection patch.
     Inject(Injection),
-    /// It is let in without a sidecar, and people are told.
+    /// The pod is admitted without a sidecar, and users are warned.
     Skip {
         notice: Notice,
-        /// What is added all the same, so that the pod is counted.
+        /// A patch that marks the skipped pod, so that the GroupMember's status can count it.
         patch: Vec<Addition>,
     },
-    /// It is not let in.
+    /// The pod is denied admission.
     Refuse(Notice),
 }
 
-/// What is put into a pod.
+/// The patch and warnings for a pod that is injected.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Injection {
-    /// Operations, to be applied in order.
+    /// JSON Patch operations, applied in order.
     pub patch: Vec<Addition>,
-    /// The GroupMembers the pod belongs to, by name.
+    /// Names of the GroupMembers that the pod belongs to.
     pub members: Vec<String>,
-    /// What people should know although the pod is accepted; each is at most 120 characters long.
+    /// Admission warnings for the user, each at most 120 characters long.
     pub warnings: Vec<String>,
 }
 
-/// Why a pod has no sidecar.
+/// An explanation of why a pod was not injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     pub reason: Reason,
-    /// What is wrong and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
-    /// The GroupMembers that choose the pod, by name: those whose users should know.
+    /// Names of the GroupMembers that select the pod. The failure is reported on these objects.
     pub members: Vec<String>,
 }
 
-/// Why a pod has no sidecar, in one word: label of a metric, reason of an Event.
+/// The reason why a pod was not injected. Used as a metric label and an Event reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The pod uses its node's network, whose traffic is not the pod's alone.
+    /// The pod uses the host network, which also carries other traffic.
     HostNetwork,
-    /// The kubelet made the pod from a file; nothing can be added to it.
+    /// The pod mirrors a static pod, which cannot be mutated.
     MirrorPod,
-    /// The pod is for Windows.
+    /// The pod targets Windows nodes.
     Windows,
     /// The pod has a user namespace, into which the node's TUN device cannot be mounted.
     UserNamespace,
-    /// The pod's annotation names a GroupMember that there is not.
+    /// The pod's annotation references a GroupMember that does not exist.
     UnknownGroupMember,
-    /// A GroupMember names a group that there is not.
+    /// A GroupMember references a group that does not exist.
     GroupNotFound,
-    /// A GroupMember names a group of another namespace, which does not allow it.
+    /// A GroupMember references a group in another namespace, and the group does not allow the
+    /// reference.
     NotAllowed,
-    /// The namespace is labelled to be protected, and does not have its GroupMember yet.
+    /// The namespace is labelled for protection, but its GroupMember does not exist yet.
     NotProtected,
-    /// The pod's GroupMembers contradict each other.
+    /// The pod's GroupMembers have conflicting settings.
     ConflictingMembers,
-    /// A container, volume or token audience of the pod has a name that is the sidecar's.
+    /// A container, volume or token audience of the pod uses a name reserved for the sidecar.
     NameTaken,
-    /// The member is to run on the node, and nodes have no agents.
+    /// The GroupMember has `placement: Node`, but node agents are not installed.
     NoNodeAgent,
-    /// The sidecar the pod came with is not what the injector makes.
+    /// The pod's existing sidecar differs from the sidecar that the webhook injects.
     SidecarAltered,
-    /// The object is no pod that can be read.
+    /// The object cannot be parsed as a pod.
     Malformed,
 }
 
@@ -199,7 +204,8 @@ impl Reason {
     }
 }
 
-/// Like [`decide`], for a namespace that is labelled to be protected. No pod starts there before the GroupMember exists.
+/// Like [`decide`], but for a namespace that is labelled for protection. Rejects unselected pods
+/// until the namespace's GroupMember exists.
 pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     match decide(pod, catalog, template) {
         Decision::NotSelected if catalog.members.named(protection::MEMBER).is_none() => {
@@ -210,7 +216,8 @@ pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template)
     }
 }
 
-/// What happens to `pod`, raw as it was sent, in the namespace of `catalog`.
+/// Decides whether to inject, skip or reject `pod`, the raw JSON of a pod in the namespace of
+/// `catalog`.
 pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     let (Some(own_labels), Some(annotations)) = (
         strings(pod, "/metadata/labels"),
@@ -297,7 +304,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     }
 }
 
-/// A pod to which nothing is to be added has its member already.
+/// Wraps `patch` in a decision. An empty patch means that the pod is already injected.
 fn inject(patch: Vec<Addition>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;
@@ -309,7 +316,8 @@ fn inject(patch: Vec<Addition>, members: &[&GroupMember]) -> Decision {
     })
 }
 
-/// Pods that can have no sidecar.
+/// Returns the decision for a pod that cannot have a sidecar: a mirror, host-network or Windows
+/// pod.
 fn outsider(
     pod: &Value,
     annotations: &BTreeMap<String, String>,
@@ -345,7 +353,7 @@ fn outsider(
     None
 }
 
-/// Whether a switch of the pod is stated so.
+/// Returns whether the boolean at the JSON `pointer` is explicitly set to `expected`.
 fn is(pod: &Value, place: &str, stated: bool) -> bool {
     pod.pointer(place).and_then(Value::as_bool) == Some(stated)
 }
@@ -369,7 +377,8 @@ fn names(members: &[&GroupMember]) -> Vec<String> {
         .collect()
 }
 
-/// The map of strings at a place; empty when there is nothing, `None` when it is something else.
+/// Returns the string map at the JSON `pointer`. Returns an empty map if the field is absent, and
+/// `None` if it has another type.
 fn strings(pod: &Value, place: &str) -> Option<BTreeMap<String, String>> {
     match pod.pointer(place) {
         None | Some(Value::Null) => Some(BTreeMap::new()),
@@ -387,9 +396,10 @@ pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
     Some(record.get("version")?.as_str()?.to_owned())
 }
 
-/// The value of the annotation that says what was put in: names of the members, hash of what was added, version.
+/// Builds the value of the injection annotation: the GroupMember names, a hash of the injected
+/// content, and the operator version.
 fn record(members: &[String], content: &Value, version: &str) -> String {
-    // Written by hand, so that the order of the fields depends on nothing.
+    // Format the JSON by hand to keep the field order fixed.
     format!(
         "{{\"members\":[{}],\"template\":\"{}\",\"version\":\"{version}\"}}",
         join(members.iter().map(|name| format!("\"{name}\"")), ","),

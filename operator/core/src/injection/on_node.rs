@@ -1,5 +1,7 @@
-//! What makes a pod a member without a sidecar (`placement: Node`): an annotation for the agent of its node and labels, which a
-//! running pod can also get and lose. A new pod also gets a node selector, a readiness gate and an init container.
+//! Injection without a sidecar (`placement: Node`).
+//!
+//! The pod gets labels and an annotation for the node agent. Both can also be added to or removed
+//! from a running pod. A new pod also gets a node selector, a readiness gate and an init container.
 
 use crds::node_member::{
     ANNOTATION, NODE_LABEL, READINESS_GATE, READY, WAIT_CONTAINER, WAIT_VARIABLE,
@@ -13,17 +15,18 @@ use super::{Catalog, Decision, Template, decide, record, sidecar};
 use crate::labels;
 use crate::selection::name;
 
-/// The user of the init container, unless the pod names one other than root.
+/// UID of the init container, unless the pod specifies a non-root user.
 const NONROOT: u64 = 65_532;
 
-/// Whether the pod's member runs on its node. All of `members` say the same.
+/// Returns whether `members` use `placement: Node`. All GroupMembers of a pod have the same
+/// placement.
 pub(super) fn is_wanted(members: &[&GroupMember]) -> bool {
     members
         .iter()
         .any(|member| member.spec.placement == MemberPlacement::Node)
 }
 
-/// Labels and annotations of a pod that takes part by `members`.
+/// Returns the labels and the annotations for a pod that belongs to `members`.
 fn marks(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
     let told = sidecar::beginning(members);
     let told = serde_json::to_string(&told).expect("it has no odd keys");
@@ -38,7 +41,8 @@ fn marks(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] 
     [patch::own_labels(&names), annotations]
 }
 
-/// The merge patch that makes a running pod a member; none unless the webhook would give it a member on its node.
+/// Returns the merge patch that makes a running pod a member. Returns `None` unless the webhook
+/// would inject the pod with `placement: Node`.
 pub fn joining(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
     let Decision::Inject(injection) = decide(&json!(pod), catalog, template) else {
         return None;
@@ -50,8 +54,11 @@ pub fn joining(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<
     is_wanted(&members).then(|| metadata(pod, labels.collect(), annotations.collect()))
 }
 
-/// The merge patch that ends the membership of a running pod; none unless the pod has opted out. That no GroupMember chooses it any
-/// more is not enough: a deletion by mistake must not end the encryption.
+/// Returns the merge patch that ends a running pod's membership, or `None` unless the pod has opted
+/// out.
+///
+/// Losing all GroupMembers is not enough, because an accidental deletion must not disable
+/// encryption.
 pub fn leaving(pod: &Pod) -> Option<Value> {
     let own = pod.metadata.labels.as_ref()?;
     let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
@@ -67,7 +74,7 @@ pub fn leaving(pod: &Pod) -> Option<Value> {
     Some(metadata(pod, gone.collect(), Map::from_iter(annotations)))
 }
 
-/// A change that applies only to the pod as it was seen.
+/// Builds a metadata merge patch that applies only if the pod's `resourceVersion` is unchanged.
 fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Value>) -> Value {
     json!({ "metadata": {
         "resourceVersion": pod.metadata.resource_version,
@@ -76,7 +83,7 @@ fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Valu
     } })
 }
 
-/// What is added to a new pod; nothing when all of it is there.
+/// Returns the JSON Patch for a new pod. The patch is empty if the pod is already injected.
 pub(super) fn additions(
     pod: &Value,
     members: &[&GroupMember],
@@ -115,10 +122,12 @@ pub(super) fn additions(
     patch
 }
 
-/// Returns the init container that holds back the others. It needs no privilege.
+/// Returns the unprivileged init container that delays the other containers until the member is
+/// ready.
 fn wait_container(pod: &Value, template: &Template) -> Value {
     let first = &pod["spec"]["containers"][0];
-    // With the first container's resources, the pod's requests, its QoS class and its fit with a quota stay as they are.
+    // Copy the first container's resources, so that the pod's effective requests, QoS class and
+    // quota usage do not change.
     let mut resources = json!({});
     for (kind, name) in ["requests", "limits"]
         .into_iter()

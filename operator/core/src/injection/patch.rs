@@ -1,4 +1,4 @@
-//! What is added to a pod, as operations of a JSON Patch (RFC 6902) of the one kind `add`.
+//! Builds the JSON Patch (RFC 6902) that injects a pod, using only `add` operations.
 
 use crds::v1alpha1::GroupMember;
 use serde::Serialize;
@@ -8,11 +8,12 @@ use super::{Catalog, Template, record, sidecar};
 use crate::labels;
 use crate::selection::name;
 
-/// One operation: `value` is put at `path`; into a list before what is there, at a field in its place.
+/// A JSON Patch `add` operation. It inserts `value` before the array element at `path`, or sets the
+/// object field at `path`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "op", rename = "add")]
 pub struct Addition {
-    /// Where (RFC 6901).
+    /// The target location, as a JSON Pointer (RFC 6901).
     pub path: String,
     pub value: Value,
 }
@@ -26,8 +27,11 @@ impl Addition {
     }
 }
 
-/// Everything that makes the pod a member.
-/// Errors: What to say when a name that the sidecar needs is taken.
+/// Returns the JSON Patch that injects the sidecar.
+///
+/// # Errors
+/// Returns a message for the user if the pod already uses a container or volume name that the
+/// sidecar needs.
 pub(super) fn additions(
     pod: &Value,
     members: &[&GroupMember],
@@ -43,7 +47,7 @@ pub(super) fn additions(
     let mounted = sidecar::volumes(members, catalog, template).into_iter();
     let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
     let container = sidecar::container(members, catalog, template, mounts);
-    // A pod that lost its container to another webhook may have kept its volumes.
+    // If another webhook removed the sidecar container, the sidecar's volumes may still be present.
     let again = pod["metadata"]["annotations"]
         .get(labels::INJECTED)
         .is_some();
@@ -78,7 +82,7 @@ pub(super) fn additions(
     Ok(patch)
 }
 
-/// The labels of a pod that takes part by the GroupMembers `names`.
+/// Returns the labels for a pod that belongs to the GroupMembers `names`.
 pub(super) fn own_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names
         .iter()
@@ -87,7 +91,9 @@ pub(super) fn own_labels(names: &[String]) -> Vec<(String, String)> {
     memberships.chain([role]).collect()
 }
 
-/// The local volumes that may go with the pod: those that its owner names, and ours. Nothing in them is worth a node.
+/// Returns the value of the cluster autoscaler's safe-to-evict annotation: the volumes already
+/// listed, plus the sidecar's local volumes. The sidecar stores nothing that should block a
+/// scale-down.
 fn evictable(pod: &Value, volumes: &[Value]) -> String {
     let stated = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
     let stated = stated.as_str().unwrap_or_default();
@@ -106,7 +112,8 @@ fn evictable(pod: &Value, volumes: &[Value]) -> String {
     names.join(",")
 }
 
-/// What lets a pod without a sidecar be counted by the GroupMembers that choose it.
+/// Returns the patch that labels a pod as an outsider, so that the GroupMembers that select the pod
+/// can count it.
 pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<Addition> {
     let mut patch = Vec::new();
     let role = pod["metadata"]["labels"][labels::ROLE].as_str();
@@ -117,7 +124,7 @@ pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<Additi
     patch
 }
 
-/// Whether there is something at `place` that values can be added to.
+/// Returns whether `pod` has a non-null value at the JSON `pointer`.
 fn exists(pod: &Value, place: &str) -> bool {
     pod.pointer(place).is_some_and(|value| !value.is_null())
 }
@@ -154,7 +161,7 @@ pub(super) fn put(
     }
 }
 
-/// A key as part of a path (RFC 6901 §3).
+/// Escapes a key for use in a JSON Pointer (RFC 6901 §3).
 fn escaped(key: &str) -> String {
     key.replace('~', "~0").replace('/', "~1")
 }

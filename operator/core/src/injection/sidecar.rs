@@ -1,4 +1,5 @@
-//! The container and its volumes, and what makes a sidecar one that protects.
+//! Builds the sidecar container and its volumes, and checks that an existing sidecar still protects
+//! its pod.
 
 use crds::node_member::NodeMember;
 use crds::pod;
@@ -13,66 +14,70 @@ use crate::member::admits_probes;
 use crate::sharing::GroupKey;
 use crate::traces::Collector;
 
-/// Volume with what enrolment needs.
+/// Name of the volume with the enrolment token, endpoint and CA bundle.
 const ENROLMENT_VOLUME: &str = "getvpn-enrolment";
-/// Volume in memory.
+/// Name of the in-memory volume for the member's state.
 const STATE_VOLUME: &str = "getvpn-state";
-/// Volume that is the TUN device.
+/// Name of the hostPath volume for the TUN device.
 const TUN_VOLUME: &str = "getvpn-tun";
-/// Volume with the authorities of the collector of traces.
+/// Name of the volume with the trace collector's CA bundle.
 const COLLECTOR_VOLUME: &str = "getvpn-collector";
-/// Prefix of the volume with a group's pre-shared key; the group's name follows.
+/// Name prefix of the volume with a group's pre-shared key. The group's name is appended.
 const PRE_SHARED_KEY_VOLUME: &str = "getvpn-psk-";
-/// Seconds for which a token is valid; the kubelet renews it after four fifths of them.
+/// Lifetime of the service account token in seconds. The kubelet renews the token after 80% of its
+/// lifetime.
 const TOKEN_SECONDS: u32 = 3600;
-/// Largest size of everything the member keeps in memory as files.
+/// Size limit of the in-memory state volume.
 const STATE_SIZE: &str = "8Mi";
 
-/// What is the same for all pods.
+/// Injection settings that apply to all pods.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     pub image: String,
     /// `Always`, `IfNotPresent` or `Never`.
     pub image_pull_policy: String,
-    /// Version of the product.
+    /// The getvpn version.
     pub version: String,
-    /// Where the TUN device comes from.
+    /// The source of the sidecar's TUN device.
     pub tun: TunDevice,
-    /// What the container asks for when no GroupMember says so.
+    /// The sidecar's default resources, used if no GroupMember specifies any.
     pub resources: Resources,
-    /// Collector that gets traces, if any.
+    /// The trace collector, if tracing is enabled.
     pub traces: Option<Collector>,
-    /// Whether nodes have agents, which run the members of pods with `placement: Node`.
+    /// Whether node agents are installed. They run the members of pods with `placement: Node`.
     pub node_agents: bool,
-    /// Whom members enrol with. Without it they believe what the ConfigMap of their namespace says.
+    /// The pinned identity of the enrolment endpoint. If `None`, members trust the enrolment
+    /// ConfigMap in their namespace.
     pub operator: Option<OperatorIdentity>,
 }
 
-/// How members know the enrolment endpoint.
+/// The identity that members use to authenticate the operator's enrolment endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorIdentity {
-    /// The name in its certificate.
+    /// The server name in the enrolment endpoint's certificate.
     pub name: String,
-    /// Fingerprints of the authorities that may have issued it, today or after the next change.
+    /// Fingerprints of the CAs that may issue the endpoint's certificate, now or after the next
+    /// rotation.
     pub authorities: Vec<String>,
 }
 
-/// Where the TUN device comes from.
+/// The mechanism that provides `/dev/net/tun` to the sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum TunDevice {
     /// The node's `/dev/net/tun` is mounted. Needs no preparation of the node.
     #[default]
     HostPath,
-    /// A device plugin hands it out under this resource name. Needs no hostPath volume.
+    /// A device plugin provides the TUN device under this resource name. No hostPath volume is
+    /// needed.
     Resource(String),
-    /// The container runtime provides it.
+    /// The container runtime provides the TUN device.
     Runtime,
 }
 
 impl std::str::FromStr for TunDevice {
     type Err = String;
 
-    /// `HostPath`, `Runtime`, or the name of a device plugin's resource.
+    /// Parses `HostPath`, `Runtime`, or the name of a device plugin's resource.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "HostPath" => Ok(Self::HostPath),
@@ -91,7 +96,8 @@ impl std::str::FromStr for TunDevice {
     }
 }
 
-/// What is wrong with a sidecar. The same things are checked by the admission policy.
+/// A modification that stops a sidecar from protecting its pod. The admission policy runs the same
+/// checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
     #[error(
@@ -102,19 +108,19 @@ pub enum Defect {
         "the sidecar `getvpn` must be the first of `initContainers`, or what comes before it would run unprotected"
     )]
     NotFirst,
-    /// It would run once and end.
+    /// Without `restartPolicy: Always`, the sidecar would be an ordinary run-once init container.
     #[error(
         "the sidecar `getvpn` must have `restartPolicy: Always`; another webhook may have dropped the field"
     )]
     RestartPolicy,
-    /// It cannot install firewall rules.
+    /// Without `NET_ADMIN`, the sidecar cannot install firewall rules.
     #[error("the sidecar `getvpn` must have the capability NET_ADMIN")]
     Capability,
     #[error("the sidecar `getvpn` must have a `startupProbe`, for which the other containers wait")]
     StartupProbe,
 }
 
-/// The first thing that is wrong with the sidecar of a pod.
+/// Returns the first defect of the pod's sidecar, if any.
 pub fn defect(pod: &Value) -> Option<Defect> {
     let containers = list(pod, "/spec/initContainers");
     let Some(at) = containers.iter().position(is_ours) else {
@@ -138,7 +144,7 @@ pub fn defect(pod: &Value) -> Option<Defect> {
     None
 }
 
-/// Whether any container of the pod has the sidecar's name.
+/// Returns whether any container of the pod has the sidecar's name.
 pub(super) fn present(pod: &Value) -> bool {
     ["/spec/initContainers", "/spec/containers"]
         .iter()
@@ -149,8 +155,8 @@ fn is_ours(container: &Value) -> bool {
     name_of(container) == pod::CONTAINER
 }
 
-/// A container of the application that mounts a volume of the sidecar, and the volume: it would have the member's key, its token,
-/// or a key of a group.
+/// Finds an application container that mounts a sidecar volume, and returns the container and
+/// volume names. Such a mount would expose the member's private key, its token or a pre-shared key.
 pub(super) fn borrower(pod: &Value) -> Option<(&str, &str)> {
     let containers = ["/spec/initContainers", "/spec/containers"]
         .into_iter()
@@ -167,7 +173,8 @@ pub(super) fn borrower(pod: &Value) -> Option<(&str, &str)> {
         })
 }
 
-/// Returns the name of a volume, other than the sidecar's, with a token that would get the keys of the pod's groups.
+/// Returns the name of a non-sidecar volume that projects an enrolment token. Such a token could be
+/// used to obtain the keys of the pod's groups.
 pub(super) fn foreign_token(pod: &Value) -> Option<&str> {
     let has_token = |volume: &&Value| {
         let mut sources = list(volume, "/projected/sources").iter();
@@ -180,18 +187,18 @@ pub(super) fn foreign_token(pod: &Value) -> Option<&str> {
     names.find(|name| *name != ENROLMENT_VOLUME)
 }
 
-/// The name of a container, volume or mount.
+/// Returns the name of a container, volume or mount.
 pub(super) fn name_of(value: &Value) -> &str {
     value["name"].as_str().unwrap_or_default()
 }
 
-/// The list at a place; empty when there is none.
+/// Returns the array at the JSON `pointer`, or an empty slice if there is none.
 pub(super) fn list<'a>(value: &'a Value, place: &str) -> &'a [Value] {
     let list = value.pointer(place).and_then(Value::as_array);
     list.map_or(&[], Vec::as_slice)
 }
 
-/// What people should know of these members, none longer than 120 characters.
+/// Returns the admission warnings for `members`, each at most 120 characters long.
 pub(super) fn warnings(members: &[&GroupMember]) -> Vec<String> {
     let mut warnings = Vec::new();
     let open = |member: &&&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
@@ -235,7 +242,8 @@ pub(super) fn container(
         }],
         "resources": resources(members, template),
         "securityContext": {
-            // A user other than 0 would get none of the capabilities (ADR 8).
+            // The sidecar runs as root, because a non-root user would not receive the added
+            // capabilities (ADR 8).
             "runAsUser": 0,
             "runAsGroup": 0,
             "runAsNonRoot": false,
@@ -245,8 +253,9 @@ pub(super) fn container(
             "capabilities": { "drop": ["ALL"], "add": capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
-        // The other containers start when this probe succeeds. It gets an hour, because a pod may have to wait for the
-        // operator or for key servers: each attempt waits four seconds.
+        // The other containers start when this probe succeeds. The probe allows an hour (900
+        // attempts of four seconds), because a pod may have to wait for the operator or the key
+        // servers.
         "startupProbe": probe(exec("startup"), 1, 900),
         "readinessProbe": probe(readiness(members), 5, 2),
         "livenessProbe": probe(exec("live"), 30, 3),
@@ -256,13 +265,16 @@ pub(super) fn container(
     if let (TunDevice::Resource(name), Some(resources)) =
         (&template.tun, container.get_mut("resources"))
     {
-        // Devices are asked for by limits alone.
+        // Device plugin resources are requested through `limits` only.
         resources["limits"][name] = json!("1");
     }
     container
 }
 
-/// ESP without UDP takes a raw socket. Nobody here knows whether external key servers ask for that, and their port is below 1024.
+/// Returns the capabilities that the sidecar needs.
+///
+/// ESP without UDP encapsulation needs a raw socket (`NET_RAW`). External key servers may require
+/// raw ESP without the operator knowing, and they use a port below 1024 (`NET_BIND_SERVICE`).
 fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
     let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
     let mut associations = catalog.associations.iter();
@@ -279,7 +291,7 @@ fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'
     }
 }
 
-/// The volumes, in order, each with its mount.
+/// Returns the sidecar's volumes in order, each paired with its mount.
 pub(super) fn volumes(
     members: &[&GroupMember],
     catalog: &Catalog<'_>,
@@ -342,7 +354,7 @@ pub(super) fn volumes(
     volumes
 }
 
-/// Groups that authenticate by pre-shared key, and their Secrets.
+/// Returns the group name and Secret name of each group that authenticates by pre-shared key.
 fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(&'a str, &'a str)> {
     members
         .iter()
@@ -356,7 +368,7 @@ fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(
         .collect()
 }
 
-/// What the pod's member has to know before it is enrolled.
+/// Returns the settings that the pod's member needs before enrolment.
 pub(super) fn beginning(members: &[&GroupMember]) -> NodeMember {
     let interfaces = members.iter().flat_map(|member| &member.spec.interfaces);
     let is_open = |member: &&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
@@ -426,8 +438,8 @@ fn resources(members: &[&GroupMember], template: &Template) -> Value {
     Value::Object(value)
 }
 
-/// Returns the handler of the readiness probe. The container runtime needs about 50 ms of CPU time for each `exec`, so the
-/// kubelet uses HTTP if it may reach the pod.
+/// Returns the handler of the readiness probe. The container runtime needs about 50 ms of CPU time
+/// for each `exec`, so the kubelet uses HTTP if it may reach the pod.
 fn readiness(members: &[&GroupMember]) -> Value {
     if members.iter().any(|member| admits_probes(member)) {
         json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })

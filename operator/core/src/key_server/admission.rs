@@ -1,5 +1,6 @@
-//! What a group may have of its key servers where those who edit groups may do nothing else: no other programs, no other
-//! Secrets, no members that somebody else certifies.
+//! Restricts key server settings, so that permission to edit groups cannot be escalated. A group
+//! may not run arbitrary images, mount unrelated Secrets, or accept every certificate from an
+//! external CA.
 
 use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
@@ -9,21 +10,24 @@ use crate::group::{Reason, Rejection};
 use crate::names;
 use crate::rejection::Refuse as _;
 
-/// Admits every image.
+/// Wildcard that allows every image.
 pub const ANY: &str = "*";
 
-/// What an operator admits.
+/// The operator's restrictions on key server settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admission {
-    /// Repositories of images beside that of the operator's own one for key servers; [`ANY`] for all.
+    /// Image repositories that are allowed in addition to that of the default key server image.
+    /// [`ANY_IMAGE`] allows all.
     pub images: Vec<String>,
-    /// Whether what is not admitted is refused. If not, it is served and said.
+    /// Whether a violation rejects the group. If false, the group is served with a warning.
     pub is_restricted: bool,
 }
 
-/// What `host`, a group with key servers of its own, asks for and `admission` does not admit. `own` is the image of key servers
-/// whose group names none; `certified` are the DNS names in the certificate that the group's own Secret holds, if it was found.
-/// Groups that share key servers always say who may join.
+/// Returns the settings of `host`, a group with its own key servers, that violate `restrictions`.
+///
+/// `default_image` is the key server image for groups that specify none. `certificate_names` are
+/// the DNS names of the certificate in the group's user-provided Secret, if found. Groups that
+/// share key servers need no check, because they must always enable authorization.
 pub fn faults(
     host: &GetVpnGroup,
     inputs: &Inputs,
@@ -61,11 +65,11 @@ pub fn faults(
     faults
 }
 
-/// An image without its tag and digest.
+/// Returns `image` without its tag and digest.
 fn repository(image: &str) -> &str {
     let image = image.split_once('@').map_or(image, |(image, _)| image);
     match image.rsplit_once(':') {
-        // What follows the colon of a port has a slash.
+        // If a slash follows the colon, the colon introduces a registry port and not a tag.
         Some((repository, tag)) if !tag.contains('/') => repository,
         _ => image,
     }

@@ -1,70 +1,71 @@
-//! Which certificates a set of key servers has, and when one is due.
+//! Defines the certificates of a key server set and decides when to renew them.
 
 use crate::key_server::inputs::Inputs;
 use crate::names;
 
-/// Longest life of a certificate that the operator issues, in seconds: a year.
+/// Maximum lifetime of an operator-issued certificate: one year.
 const LONGEST: u64 = 365 * 24 * 3600;
-/// Shortest, in seconds: an hour.
+/// Minimum lifetime of an operator-issued certificate: one hour.
 const SHORTEST: u64 = 3600;
 
-/// A certificate that there should be.
+/// The specification of a certificate that the operator must issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Common name of its subject.
+    /// The subject's common name (CN).
     pub common_name: String,
-    /// Organizational unit of its subject.
+    /// The subject's organizational unit (OU).
     pub unit: &'static str,
     pub dns_names: Vec<String>,
-    /// Life, in seconds.
+    /// The certificate's lifetime in seconds.
     pub seconds: u64,
-    /// Seconds before its end at which it is renewed.
+    /// Number of seconds before expiry at which the certificate is renewed.
     pub renew_before: u64,
 }
 
-/// A certificate that there is.
+/// The properties of an existing certificate that determine its renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Present {
     pub dns_names: Vec<String>,
-    /// Start of its validity, in seconds of UNIX time.
+    /// Start of the validity period, in Unix seconds.
     pub not_before: i64,
-    /// End of its validity, in seconds of UNIX time.
+    /// End of the validity period, in Unix seconds.
     pub not_after: i64,
-    /// Whether an authority of today issued it.
+    /// Whether one of the operator's current CAs issued the certificate.
     pub issued_by_us: bool,
 }
 
-/// Why a certificate is issued.
+/// The reason for issuing a new certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// There is none, or none that can be read.
+    /// The certificate does not exist or cannot be parsed.
     Missing,
-    /// It comes from an authority of yesterday.
+    /// The certificate was issued by a CA that is no longer in use.
     OtherAuthority,
     OtherNames,
     Ending,
 }
 
-/// The certificate of the cooperative protocol and the admin API: every key server of the set, by its name.
+/// Returns the TLS certificate for Raft and the admin API. Its wildcard DNS name covers every key
+/// server in the set.
 pub fn tls(inputs: &Inputs) -> Wanted {
     let all = format!("*.{}", names::domain(&inputs.group, &inputs.namespace));
     wanted(inputs, names::key_servers(&inputs.group), vec![all])
 }
 
-/// The certificate towards members.
+/// Returns the IKE certificate that key servers present to members.
 pub fn ike(inputs: &Inputs) -> Wanted {
     let identity =
         crds::pod::key_server_identity(&names::key_servers(&inputs.group), &inputs.namespace);
     wanted(inputs, identity.clone(), vec![identity])
 }
 
-/// The client certificate of the admin API, for people.
+/// Returns the admin API client certificate for administrators.
 pub fn admin(inputs: &Inputs) -> Wanted {
     let common_name = format!("administrator of {}", inputs.group);
     wanted(inputs, common_name, Vec::new())
 }
 
-/// The client certificate of the admin API for people who read and change nothing: its subject is one of
+/// Returns the read-only admin API client certificate. Its subject matches
 /// [`crds::identity::READERS`].
 pub fn reader(inputs: &Inputs) -> Wanted {
     Wanted {
@@ -73,7 +74,8 @@ pub fn reader(inputs: &Inputs) -> Wanted {
     }
 }
 
-/// Whether a certificate has to be issued at `now`, in seconds of UNIX time.
+/// Returns the reason to issue a new certificate at `now` (Unix seconds), or `None` if the existing
+/// certificate can stay.
 pub fn due(wanted: &Wanted, present: Option<&Present>, now: u64) -> Option<Due> {
     let Some(present) = present else {
         return Some(Due::Missing);
@@ -88,7 +90,8 @@ pub fn due(wanted: &Wanted, present: Option<&Present>, now: u64) -> Option<Due> 
     (now >= end.saturating_sub(wanted.renew_before)).then_some(Due::Ending)
 }
 
-/// Seconds before its end at which a certificate is renewed: never so early that a new one is due at once.
+/// Returns the number of seconds before expiry at which a certificate is renewed. The value is
+/// capped at half the lifetime, so that a new certificate is not immediately due.
 pub fn renew_before(inputs: &Inputs) -> u64 {
     inputs.renew_before_seconds.min(life(inputs) / 2)
 }

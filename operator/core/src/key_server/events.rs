@@ -1,4 +1,4 @@
-//! What happened to a group, from one status to the next: one Event for each change.
+//! Derives Events from GetVpnGroup status changes, one Event for each change.
 
 use crds::v1alpha1::GetVpnGroupStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -9,7 +9,7 @@ use super::status::{
 use crate::conditions::{MIGRATION_PAUSED, PAUSED, STALLED, find, turned};
 use crate::events::{Notice, Reason};
 
-/// What is to be told.
+/// Returns the Events for the status change from `before` to `after`.
 pub fn notices(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Vec<Notice> {
     let mut notices = Vec::new();
     notices.extend(primary(before, after));
@@ -100,7 +100,7 @@ fn signing_key(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<
         .then(|| Notice::new(Reason::SigningKeyRotated, "Rekey", note))
 }
 
-/// What somebody has to mend and nothing else tells.
+/// Adds Events for failures that need user action and that no other Event reports.
 fn faults(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
     let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
     if let Some(is) = new(KEYS_CURRENT, "False") {
@@ -109,7 +109,7 @@ fn faults(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut V
     if let Some(is) = new(SIGNING_KEY_READY, "False") {
         notices.push(Notice::of(Reason::SigningKeyNotReady, "Observe", is));
     }
-    // A refused policy stalls a group as well, and says the same.
+    // A rejected policy also sets `Stalled` with the same message, so skip the duplicate Event.
     let told =
         find(&after.conditions, POLICY_ACCEPTED).map_or("", |policy| policy.message.as_str());
     if let Some(is) = new(STALLED, "True").filter(|is| !told.contains(&is.message)) {

@@ -1,4 +1,5 @@
-//! What the objects of a set of key servers are made from: the group's resource with every default written out.
+//! The inputs for building a key server set's objects: the GetVpnGroup spec with all defaults
+//! applied.
 
 use std::borrow::Borrow;
 
@@ -12,77 +13,82 @@ use crate::lists::distinct;
 use crate::rejection::Refuse as _;
 use crate::traces::Collector;
 
-/// Key servers a group can have.
+/// Maximum number of key servers in a group.
 pub const MOST_REPLICAS: usize = 8;
 
-/// What the operator's command line says about all groups.
+/// Operator command-line settings that apply to the key servers of all groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Defaults {
     /// Default image of key servers.
     pub image: String,
-    /// When nodes pull that image: `Always`, `IfNotPresent` or `Never`.
+    /// Pull policy for the default image: `Always`, `IfNotPresent` or `Never`.
     pub image_pull_policy: String,
-    /// Secrets with credentials for images, by name; each is in the group's namespace.
+    /// Names of the image pull Secrets, each in the group's namespace.
     pub image_pull_secrets: Vec<String>,
     /// The operator's own namespace, from which the admin API may be reached.
     pub operator_namespace: String,
-    /// Collector that gets traces, if any.
+    /// The trace collector, if tracing is enabled.
     pub traces: Option<Collector>,
 }
 
-/// Everything that decides the objects of one set of key servers.
+/// All settings that determine the Kubernetes objects of one key server set.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Inputs {
     /// Namespace of the group.
     pub namespace: String,
-    /// Name of the group whose key servers they are.
+    /// Name of the group that owns the key servers.
     pub group: String,
     /// `metadata.uid` of the group, for owner references.
     pub uid: String,
-    /// How many key servers there should be: 1 to [`MOST_REPLICAS`].
+    /// Desired number of key servers, from 1 to [`MAX_REPLICAS`].
     pub replicas: usize,
-    /// Priority of each, by ordinal, for all [`MOST_REPLICAS`].
+    /// Election priority of each key server, indexed by ordinal. Always has [`MAX_REPLICAS`]
+    /// entries.
     pub priorities: Vec<u8>,
     pub image: String,
-    /// When nodes pull it.
+    /// Pull policy for the key server image.
     pub image_pull_policy: String,
-    /// Secrets with credentials for it, by name.
+    /// Names of the image pull Secrets.
     pub image_pull_secrets: Vec<String>,
     /// UDP port for registration.
     pub port: u16,
-    /// UDP port for registration through address translation.
+    /// UDP port for registration with NAT traversal.
     pub nat_traversal_port: u16,
-    /// The rest of what the group says about its key servers.
+    /// The group's `spec.keyServers`, for the remaining settings.
     pub key_servers: KeyServers,
-    /// Certificates towards members, when a group on these key servers uses certificates.
+    /// Source of the IKE certificate, if any group on these key servers uses certificates.
     pub certificate: Option<Certificate>,
     pub expired_members: ExpiredMembers,
-    /// Secret with pre-shared keys, when a group on these key servers uses them.
+    /// Name of the Secret with pre-shared keys, if any group on these key servers uses them.
     pub pre_shared_keys: Option<String>,
-    /// Groups whose members' authorities are trusted, by name: the group itself and those that share its key servers.
+    /// Names of the groups whose member CAs are trusted: the owning group and the groups that share
+    /// its key servers.
     pub trusted_groups: Vec<String>,
-    /// Life of certificates the operator issues, in seconds.
+    /// Lifetime of operator-issued certificates in seconds.
     pub certificate_seconds: u64,
-    /// Seconds before it expires at which a certificate is renewed.
+    /// Number of seconds before expiry at which a certificate is renewed.
     pub renew_before_seconds: u64,
     /// The operator's own namespace.
     pub operator_namespace: String,
-    /// Collector that gets traces, if any.
+    /// The trace collector, if tracing is enabled.
     pub traces: Option<Collector>,
 }
 
-/// Where the certificate towards members comes from.
+/// The source of the certificate that key servers present to members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Certificate {
-    /// The operator's own authority.
+    /// The operator's internal CA issues the certificate.
     Internal,
-    /// A Secret of the user, with `tls.crt`, `tls.key` and `ca.crt`.
+    /// The name of a user-provided Secret with `tls.crt`, `tls.key` and `ca.crt`.
     Secret(String),
 }
 
 impl Inputs {
-    /// The inputs for the key servers of `host`, which `guests` share.
-    /// Errors: Why there can be no key servers for `host`. What a guest asks for was judged by [`guests`] before.
+    /// Builds the inputs for the key servers that `host` owns and `guests` share. The guests must
+    /// already have passed [`guest_groups`].
+    ///
+    /// # Errors
+    /// Returns a rejection if the key server settings of `host` are invalid.
     pub fn new(
         host: &GetVpnGroup,
         guests: &[&GetVpnGroup],
@@ -152,8 +158,11 @@ impl Inputs {
     }
 }
 
-/// Of `groups`, those that share the key servers of `host`, the oldest first, and why others that want to cannot: a set of
-/// key servers has one certificate, and one key for each identity. What the host wants counts first, then the older guest.
+/// Returns the groups that share the key servers of `host`, oldest first, and rejections for the
+/// incompatible groups.
+///
+/// A key server set has one certificate and one pre-shared key per identity. In a conflict the host
+/// wins, then the older guest.
 pub fn guests<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
@@ -179,7 +188,8 @@ pub fn guests<'a>(
     (accepted, refused)
 }
 
-/// Whether `guest` can prove itself and its members at the key servers that serve `first`.
+/// Checks that the authentication settings of `guest` are compatible with those of `first`, which
+/// already uses the key servers.
 fn fit(first: &GetVpnGroup, guest: &GetVpnGroup) -> Result<(), Rejection> {
     let refuse =
         |field, message: String| Err(guest.refuse(field, Reason::InvalidReference, message));
@@ -235,7 +245,7 @@ fn certificate(groups: &[&GetVpnGroup]) -> Result<Option<Certificate>, String> {
     }
 }
 
-/// Priority by ordinal: as listed, else 100, 95, 90 and so on.
+/// Returns each ordinal's priority. Unconfigured priorities default to 100, 95, 90 and so on.
 fn priorities(key_servers: &KeyServers) -> Vec<u8> {
     (0..MOST_REPLICAS)
         .map(|ordinal| {

@@ -1,4 +1,4 @@
-//! The key servers of a group: their objects, how they change without losing quorum, and what is reported.
+//! Manages a group's key servers: their Kubernetes objects, quorum-safe rollouts and status.
 
 pub mod admission;
 pub mod build;

@@ -1,4 +1,5 @@
-//! What is there: the StatefulSet, its pods, and what the key servers say about themselves.
+//! The observed state of a key server set: the StatefulSet, its pods, and the status that each key
+//! server reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,28 +13,28 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::group_member::pods::is_ready;
 use crate::{labels, names};
 
-/// Everything that was observed about a set of key servers.
+/// The observed state of a key server set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
     pub set: Option<SetView>,
-    /// Its pods, by ordinal.
+    /// The key server pods, by ordinal.
     pub pods: BTreeMap<usize, PodView>,
-    /// What those said that answered, by ordinal.
+    /// The status of each key server that responded, by ordinal.
     pub servers: BTreeMap<usize, ServerStatus>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SetView {
     pub uid: String,
-    /// Replicas it was told to have.
+    /// The StatefulSet's `spec.replicas`.
     pub replicas: usize,
-    /// Name of its pod template.
+    /// Hash of the StatefulSet's pod template.
     pub template_hash: Option<String>,
-    /// Whether its controller has seen its present form.
+    /// Whether the StatefulSet controller has observed the current generation.
     pub settled: bool,
-    /// Size of the volumes it makes.
+    /// The storage request in the volume claim template.
     pub storage_size: Option<String>,
-    /// Whether it is being deleted.
+    /// Whether the StatefulSet is being deleted.
     pub deleting: bool,
 }
 
@@ -42,65 +43,65 @@ pub struct PodView {
     pub name: String,
     pub uid: String,
     pub address: Option<IpAddr>,
-    /// Name of the template it was made from.
+    /// Hash of the template that the pod was created from.
     pub template_hash: Option<String>,
-    /// How far it is.
+    /// Whether the pod is running and ready.
     pub state: PodState,
-    /// Whether it is being deleted.
+    /// Whether the pod is being deleted.
     pub deleting: bool,
-    /// What keeps it from running.
+    /// The reason why the pod is not running, if known.
     pub problem: Option<Problem>,
 }
 
-/// How far a pod is.
+/// The startup progress of a key server pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PodState {
-    /// Its container does not run.
+    /// The key server container is not running.
     NotRunning,
-    /// Its container runs and is not ready.
+    /// The key server container is running but not ready.
     Running,
     Ready,
 }
 
-/// What keeps a pod from running.
+/// The reason why a key server pod is not running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
-    /// No node takes it.
+    /// The pod cannot be scheduled on any node.
     Unschedulable(String),
-    /// Its volume is not there.
+    /// The pod's persistent volume is not available.
     WaitingForStorage(String),
-    /// Its image or its process.
+    /// The image cannot be pulled, or the container fails to run.
     Container(String),
 }
 
-/// How the key servers work together, as their primary sees it.
+/// The key servers' Raft cluster, as reported by the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cooperation {
-    /// The primary, if it is one of the set.
+    /// The primary's ordinal, or `None` if the primary is not in the StatefulSet.
     pub primary: Option<usize>,
     pub primary_name: String,
-    /// Term of its office.
+    /// The current Raft term.
     pub term: u64,
-    /// All that belong to the cooperation.
+    /// All voters and learners in the Raft cluster.
     pub members: Vec<Cooperating>,
 }
 
-/// A key server that belongs to the cooperation.
+/// A key server in the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cooperating {
-    /// Its ordinal; none for a name that the set does not have.
+    /// The pod ordinal, or `None` if the key server's name does not belong to the StatefulSet.
     pub ordinal: Option<usize>,
     pub name: String,
     pub voter: bool,
-    /// Whether it answers the primary.
+    /// Whether the primary can reach this key server.
     pub reachable: bool,
-    /// Log entries it is behind.
+    /// Number of Raft log entries by which this key server trails the primary.
     pub lag: u64,
 }
 
 impl Observed {
-    /// Whether every key server that there is tells readers from administrators. To earlier versions a certificate for reading
-    /// is one for everything, so none is issued while one of them runs.
+    /// Returns whether all key servers support read-only admin clients. Older versions grant full
+    /// access to a reader certificate, so none is issued while such a version runs.
     pub fn know_readers(&self) -> bool {
         let knows = |ordinal| {
             let server = self.servers.get(ordinal);
@@ -109,7 +110,7 @@ impl Observed {
         !self.pods.is_empty() && self.pods.keys().all(knows)
     }
 
-    /// What was observed about the group's key servers.
+    /// Builds the observed state from the group's StatefulSet, pods and key server statuses.
     pub fn new<'a>(
         group: &str,
         set: Option<&StatefulSet>,
@@ -127,8 +128,11 @@ impl Observed {
         }
     }
 
-    /// The answer of the primary: of those that say they are, the one of the latest term. One with the volume of another
-    /// group leads itself; the fewest others refuse the right one.
+    /// Returns the ordinal and status of the primary.
+    ///
+    /// Several key servers may claim the role, for example if one has another group's volume and
+    /// leads its own cluster. The claimant that the fewest peers reject wins, and the latest term
+    /// breaks ties.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
         let refused_by = |name: &str| {
             let refuses = |status: &&ServerStatus| {
@@ -146,7 +150,8 @@ impl Observed {
             .max_by_key(|(_, status)| (Reverse(refused_by(&status.name)), status.term))
     }
 
-    /// Key servers that the primary does not admit; while there is none, whoever refuses whom.
+    /// Returns the peers that the primary rejects. Without a primary, returns the peers that any
+    /// key server rejects.
     pub fn refused(&self) -> impl Iterator<Item = &RefusedPeer> {
         let primary = self.primary().map(|(ordinal, _)| ordinal);
         let judges = self
@@ -156,7 +161,7 @@ impl Observed {
         judges.flat_map(|(_, status)| &status.refused_peers)
     }
 
-    /// How the key servers work together; none while there is no primary that answers.
+    /// Returns the Raft cluster as the primary reports it, or `None` if no primary responded.
     pub fn cooperation(&self, group: &str) -> Option<Cooperation> {
         let (_, status) = self.primary()?;
         let members = status.peers.iter().map(|peer| Cooperating {
@@ -174,7 +179,8 @@ impl Observed {
         })
     }
 
-    /// Names of key servers that answer, that the primary does not reach, and that reach no quorum themselves.
+    /// Returns the names of partitioned key servers: they respond to the operator, but have no
+    /// quorum and are unreachable from the primary.
     pub fn cut_off(&self, cooperation: &Cooperation) -> Vec<&str> {
         let unreached = cooperation
             .members
@@ -187,13 +193,13 @@ impl Observed {
             .collect()
     }
 
-    /// How many key servers serve members.
+    /// Returns the number of key servers that are ready and not being deleted.
     pub fn ready(&self) -> usize {
         let ready = |pod: &&PodView| pod.state == PodState::Ready && !pod.deleting;
         self.pods.values().filter(ready).count()
     }
 
-    /// Whether any key server that answered belongs to a cooperation.
+    /// Returns whether any key server that responded belongs to a Raft cluster.
     pub fn any_formed(&self) -> bool {
         self.servers.values().any(|status| !status.peers.is_empty())
     }
@@ -204,14 +210,14 @@ impl Cooperation {
         self.members.iter().filter(|member| member.voter)
     }
 
-    /// Voters that answer, `without` one of the set.
+    /// Counts the reachable voters, except the voter with the ordinal `excluded`.
     pub fn reachable_voters(&self, without: Option<usize>) -> usize {
         self.voters()
             .filter(|voter| voter.reachable && (without.is_none() || voter.ordinal != without))
             .count()
     }
 
-    /// A key server of the set, if it belongs to the cooperation.
+    /// Returns the key server with `ordinal`, if it is in the Raft cluster.
     pub fn member(&self, ordinal: usize) -> Option<&Cooperating> {
         self.members.iter().find(|it| it.ordinal == Some(ordinal))
     }
@@ -244,7 +250,7 @@ impl SetView {
 }
 
 impl PodView {
-    /// The view of a pod.
+    /// Extracts the state of a key server from its `pod`.
     pub fn new(pod: &Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let runs = container(&status).and_then(|it| it.state.as_ref()?.running.as_ref());
@@ -282,7 +288,8 @@ fn problem(status: &PodStatus) -> Option<Problem> {
         && scheduled.status == "False"
     {
         let message = scheduled.message.clone().unwrap_or_default();
-        // The scheduler says both in one condition; what is missing is in its words.
+        // The scheduler uses the same condition for missing storage and missing nodes, so only the
+        // message distinguishes them.
         let words = message.to_ascii_lowercase();
         let storage = ["persistentvolume", "volume binding", "storageclass"];
         return Some(if storage.iter().any(|word| words.contains(word)) {

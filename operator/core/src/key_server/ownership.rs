@@ -1,15 +1,17 @@
-//! Which objects the operator may change, and which are somebody else's that only have a name it needs.
+//! Distinguishes the objects that the operator owns from unrelated objects with the same name.
 //!
-//! Whatever the operator makes has the labels of [`crate::labels::of_group`] or [`crate::labels::of_operator`], and what
-//! goes with its group is controlled by it: an owner reference names the group's `metadata.uid`. So an object is ours
+//! Every object that the operator creates has the labels of [`crate::labels::for_group`] or
+//! [`crate::labels::for_operator`]. Objects that are deleted with their group also have a
+//! controller reference to the group's `metadata.uid`. The operator owns an object if:
 //!
-//! * when this very group controls it, whatever became of its labels; or
-//! * when it has all our labels and nobody else controls it. That is what a backup gives back: without an owner, or with
-//!   an earlier group of the same name, whose `metadata.uid` was another.
+//! * this exact group controls the object, regardless of its labels; or
+//! * the object has all of the operator's labels and no unrelated controller. This covers objects
+//!   restored from a backup, which have no owner or reference an earlier group with the same name
+//!   and a different UID.
 //!
-//! A user's own object is neither by accident: it would need `app.kubernetes.io/managed-by: getvpn-operator` together
-//! with the label of the very group that needs its name. Who wrote its fields is no sign, since backups may lose that, and
-//! users may edit our objects.
+//! A user's object cannot match by accident: it would need both
+//! `app.kubernetes.io/managed-by: getvpn-operator` and this group's label. Field managers are
+//! ignored, because backups may lose them and users may edit the operator's objects.
 
 use std::fmt::Write as _;
 
@@ -17,17 +19,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use crate::{labels, names};
 
-/// An object of somebody else, which has a name that the operator needs.
+/// An object that the operator does not own but whose name it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Foreign {
     pub kind: String,
     pub name: String,
-    /// The group that needs the name; none when that is the operator itself.
+    /// The group that needs the name, or `None` if the operator itself needs it.
     pub group: Option<String>,
 }
 
 impl Foreign {
-    /// The object that is there instead of `wanted`.
+    /// Describes the existing object that occupies the name of `desired`.
     pub fn instead_of(kind: &str, wanted: &ObjectMeta) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -36,7 +38,7 @@ impl Foreign {
         }
     }
 
-    /// Whether key servers can run while the group does not have this object of its own.
+    /// Returns whether the key servers can run without the object that this conflict blocks.
     pub fn is_dispensable(&self) -> bool {
         let group = self.group.as_deref().unwrap_or_default();
         match self.kind.as_str() {
@@ -50,7 +52,7 @@ impl Foreign {
     }
 }
 
-/// Says which objects are in the way, and what to do.
+/// Formats a message that lists the conflicting objects and the remedy.
 pub fn explain(foreign: &[Foreign]) -> String {
     let mut text = String::new();
     for (index, object) in foreign.iter().enumerate() {
@@ -77,7 +79,8 @@ pub fn explain(foreign: &[Foreign]) -> String {
     text
 }
 
-/// Whether `present` is the object that the operator wants as `wanted`, rather than one of somebody else with that name.
+/// Returns whether `existing` is the operator's instance of `desired`, and not an unrelated object
+/// with the same name.
 pub fn is_ours(wanted: &ObjectMeta, present: &ObjectMeta) -> bool {
     let (ours, theirs) = (controller(wanted), controller(present));
     if let (Some(ours), Some(theirs)) = (ours, theirs)
@@ -90,8 +93,10 @@ pub fn is_ours(wanted: &ObjectMeta, present: &ObjectMeta) -> bool {
     free && ours.is_some_and(|ours| labels::fit(labels::of(present), ours))
 }
 
-/// The owners to apply to `present`, which [`is_ours`]. An object has one controller: an earlier group of the name that still
-/// is it stops being so, and Kubernetes then removes the reference.
+/// Returns the owner references to apply to `existing`, which must satisfy [`is_owned`].
+///
+/// An object can have only one controller. A reference to an earlier group with the same name is
+/// demoted to a plain owner reference, which Kubernetes then removes.
 pub fn owners(wanted: &ObjectMeta, present: &ObjectMeta) -> Option<Vec<OwnerReference>> {
     let mut owners = wanted.owner_references.clone()?;
     let earlier = controller(present).filter(|earlier| {
@@ -107,7 +112,8 @@ pub fn owners(wanted: &ObjectMeta, present: &ObjectMeta) -> Option<Vec<OwnerRefe
     Some(owners)
 }
 
-/// Whether a volume claim was made for a key server of the group: its StatefulSet gives claims the labels of the pods.
+/// Returns whether a PersistentVolumeClaim belongs to a key server of `group`. A StatefulSet copies
+/// its pod selector labels to its claims.
 pub fn is_claim_of(group: &str, claim: &ObjectMeta) -> bool {
     labels::fit(labels::of(claim), &labels::key_servers(group))
 }
@@ -117,7 +123,7 @@ fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
     owners.find(|owner| owner.controller == Some(true))
 }
 
-/// Whether `theirs` names an earlier object of the kind and name of `ours`.
+/// Returns whether both references have the same API group, kind and name. Their UIDs may differ.
 fn is_earlier(ours: &OwnerReference, theirs: &OwnerReference) -> bool {
     let group = |owner: &OwnerReference| {
         let (group, _) = owner.api_version.split_once('/').unwrap_or_default();

@@ -1,4 +1,4 @@
-//! From the Secret that a group names to the key servers' file of pre-shared keys.
+//! Converts a group's pre-shared key Secret into the key servers' pre-shared keys file.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,13 +6,13 @@ use std::net::Ipv4Addr;
 
 use zeroize::Zeroizing;
 
-/// Entry of the Secret with the key of all pods of the namespace.
+/// The Secret entry that holds the key shared by all pods in the namespace.
 pub const PODS: &str = "key";
 
-/// Fewest hexadecimal digits of a key.
+/// Minimum length of a pre-shared key in hex digits.
 const FEWEST_DIGITS: usize = 32;
 
-/// Why the Secret cannot be used. No message shows a key.
+/// An invalid pre-shared key Secret. The messages never include key material.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PreSharedKeyError {
     #[error(
@@ -25,8 +25,10 @@ pub enum PreSharedKeyError {
     Malformed { secret: String, entry: String },
 }
 
-/// The file in YAML. The entry [`PODS`] is the key of every pod of `namespace` with a sidecar; any other entry is
-/// called as the host name of the member, outside the cluster, whose key it is, or as the IPv4 address of a router.
+/// Renders the pre-shared keys file as YAML.
+///
+/// The entry [`POD_KEY_ENTRY`] is the key for all sidecar pods in `namespace`. Any other entry is
+/// named after the host name of an external member or the IPv4 address of a router.
 pub fn file(
     secret: &str,
     namespace: &str,
@@ -35,12 +37,13 @@ pub fn file(
     if entries.is_empty() {
         return Err(PreSharedKeyError::Empty(secret.to_owned()));
     }
-    // Room for all of it: a text that grows would leave copies behind.
+    // Allocate the full capacity up front, because reallocation would leave unzeroized copies of
+    // the keys.
     let room = entries
         .iter()
         .map(|(entry, key)| entry.len() + key.len() + 256);
     let mut file = Zeroizing::new(String::with_capacity(room.sum()));
-    // Exact names first: they go before the pattern.
+    // Write exact identities first, so that they take precedence over the pods' wildcard.
     let (pods, named): (Vec<_>, Vec<_>) = entries.iter().partition(|(entry, _)| *entry == PODS);
     for (entry, key) in named.into_iter().chain(pods) {
         let identity = if entry == PODS {
@@ -64,7 +67,8 @@ pub fn file(
             Ok(_) => "Address",
             Err(_) => "FQDN",
         };
-        // Names of entries have letters, digits, '-', '_' and '.' only: nothing to escape.
+        // Secret entry names contain only letters, digits, '-', '_' and '.', so they need no
+        // escaping.
         write!(
             file,
             "- identity: {{ type: {kind}, value: \"{identity}\" }}\n  key: \"{digits}\"\n"

@@ -1,60 +1,61 @@
-//! The next step on the way to the wanted number of key servers of the wanted kind.
+//! Plans the next step towards the desired key server count and pod template.
 //!
-//! One step at a time, decided again from what is observed: it does not matter where the operator stopped before. At most
-//! one key server is away because of us, and never so many that the rest has no majority.
+//! Each step is derived from the observed state alone, so the operator can resume at any point. A
+//! rollout takes down at most one key server at a time and never breaks the quorum.
 
 use std::collections::BTreeMap;
 
 use super::observed::{Cooperating, Cooperation, Observed, PodState, PodView};
 
-/// Log entries a key server may be behind and still count as one the group can rely on.
+/// Maximum lag, in Raft log entries, at which a key server still counts as caught up.
 const CAUGHT_UP: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Goal {
-    /// How many key servers.
+    /// Desired number of key servers.
     pub replicas: usize,
-    /// Name of their pod template.
+    /// Hash of the desired pod template.
     pub template_hash: String,
-    /// Whether the key servers formed their cooperation once: then its majority must not be lost.
+    /// Whether the Raft cluster was ever bootstrapped. If so, its quorum must be preserved.
     pub formed: bool,
-    /// How many key servers there were, by the volumes they left, where neither the StatefulSet nor the status tells: the
-    /// StatefulSet is gone, or the volumes are older than the group.
+    /// The previous number of key servers, inferred from their retained volumes. Used when the
+    /// StatefulSet is gone or the volumes predate the group, so that neither the StatefulSet nor
+    /// the status has the count.
     pub kept: usize,
-    /// Whether there has been no primary for so long that it does not come back by itself.
+    /// Whether the Raft cluster has had no primary for so long that it will not recover on its own.
     pub leaderless: bool,
 }
 
-/// What to do now.
+/// The next actions of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Replicas of the StatefulSet.
+    /// The replica count to set on the StatefulSet.
     pub replicas: usize,
-    /// Beside keeping the StatefulSet so.
+    /// The action to take in addition to setting the replica count.
     pub step: Step,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Everything is as it should be.
+    /// The key servers are in the desired state.
     Rest,
-    /// Something must happen first, by itself.
+    /// The rollout waits for a change that needs no action from the operator.
     Wait(Waiting),
-    /// This primary hands leadership on.
+    /// The primary with this ordinal must transfer leadership.
     HandOver(usize),
-    /// The primary takes this key server out of the cooperation.
+    /// The primary must remove the key server with this ordinal from the Raft cluster.
     Remove(usize),
-    /// This pod is deleted and comes back from the new template.
+    /// The pod must be deleted, so that the StatefulSet recreates it from the new template.
     Replace {
         ordinal: usize,
-        /// Its identity, so that no other pod of its name is deleted.
+        /// The pod's UID, which prevents deleting a newer pod with the same name.
         uid: String,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Waiting {
-    /// The StatefulSet's controller has not seen the StatefulSet as it is now.
+    /// The StatefulSet controller has not yet observed the current spec.
     #[error("the StatefulSet's controller to take notice")]
     StatefulSet,
     #[error("key server {0} to be created")]
@@ -69,7 +70,7 @@ pub enum Waiting {
     Majority(usize),
     #[error("key server {0} to catch up")]
     CatchUp(usize),
-    /// A key server that exists is not taken in.
+    /// The key server exists but has not joined the Raft cluster.
     #[error("key server {0} to be taken into the cooperation")]
     Admission(usize),
     #[error("a key server that can take over from {0}")]
@@ -79,8 +80,8 @@ pub enum Waiting {
 pub fn plan(group: &str, goal: &Goal, observed: &Observed) -> Plan {
     let Some(set) = &observed.set else {
         return Plan {
-            // Whoever left a volume may have a vote, without which the others have no majority. All begin, and those that
-            // are too many leave one by one.
+            // Any retained volume may belong to a voter that the quorum needs. Start all of those
+            // key servers, then remove the surplus one at a time.
             replicas: goal.replicas.max(goal.kept),
             step: Step::Wait(Waiting::StatefulSet),
         };
@@ -101,7 +102,8 @@ pub fn plan(group: &str, goal: &Goal, observed: &Observed) -> Plan {
     steady(replace(goal, observed, cooperation.as_ref(), formed))
 }
 
-/// Takes the last key server out of the cooperation, then out of the StatefulSet.
+/// Removes the key server with the highest ordinal, first from the Raft cluster and then from the
+/// StatefulSet.
 fn scale_down(
     goal: &Goal,
     present: usize,
@@ -117,7 +119,7 @@ fn scale_down(
         if formed {
             return stay(Step::Wait(Waiting::Primary));
         }
-        // Nothing was ever formed: there is no majority to lose.
+        // The Raft cluster was never bootstrapped, so there is no quorum to preserve.
         return Plan {
             replicas: goal.replicas,
             step: Step::Wait(Waiting::StatefulSet),
@@ -143,7 +145,7 @@ fn scale_down(
     stay(Step::Remove(last))
 }
 
-/// Replaces a pod of an older template, or says what stands against it.
+/// Returns the step that replaces an outdated pod, or the reason to wait.
 fn replace(
     goal: &Goal,
     observed: &Observed,
@@ -163,7 +165,7 @@ fn replace(
         ordinal,
         uid: pod.uid.clone(),
     };
-    // One that does not run gives nothing up by going.
+    // Replacing a pod that is not running cannot reduce availability.
     if let Some((ordinal, pod)) = pods
         .iter()
         .find(|(_, pod)| is_old(pod) && pod.state == PodState::NotRunning)
@@ -187,8 +189,8 @@ fn replace(
         };
     }
     let Some(cooperation) = cooperation else {
-        // Where a majority works together again by itself, nobody gets in its way. Where it does not, a template that
-        // was wrong may be why, and a pod that serves nobody gives nothing up by going.
+        // Do not disturb a quorum that may recover on its own. If the cluster stays leaderless, a
+        // bad template may be the cause, and replacing an unready pod cannot reduce availability.
         let first = old.iter().find_map(|ordinal| {
             let pod = pods.get(ordinal)?;
             let idle = pod.state != PodState::Ready;
@@ -199,7 +201,7 @@ fn replace(
     let Some(next) = next_to_go(&old, &pods, cooperation) else {
         return Step::Rest;
     };
-    // Whoever else is away has to be back first.
+    // All other key servers must be ready before this pod is taken down.
     let others = pods.iter().filter(|(ordinal, _)| **ordinal != next);
     for (ordinal, pod) in others {
         if pod.state != PodState::Ready {
@@ -227,8 +229,8 @@ fn replace(
     pods.get(&next).map_or(Step::Rest, |pod| step(next, pod))
 }
 
-/// Of the pods of an older template the one to go first: one that does not serve, then learners, then followers, the
-/// primary last; of equals the one with the highest ordinal.
+/// Returns the outdated pod to replace first. The order is unready pods, learners, followers, and
+/// finally the primary. Ties go to the highest ordinal.
 fn next_to_go(
     old: &[usize],
     pods: &BTreeMap<usize, &PodView>,
@@ -247,12 +249,13 @@ fn next_to_go(
     old.iter().copied().min_by_key(rank)
 }
 
-/// A key server that should belong to the cooperation and does not.
+/// Returns the ordinal of a desired key server that is not in the Raft cluster.
 fn absent(goal: &Goal, cooperation: &Cooperation) -> Option<usize> {
     (0..goal.replicas).find(|ordinal| cooperation.member(*ordinal).is_none())
 }
 
-/// The primary hands over once somebody can take over. One that alone votes, as one of two does, hands its vote on as well.
+/// Plans a leader transfer, or waits until a successor has caught up. A primary that is the only
+/// voter, as in a set of two, transfers its vote too.
 fn hand_over(cooperation: &Cooperation, primary: usize) -> Step {
     let alone = cooperation.voters().count() == 1;
     let has_successor = cooperation.members.iter().any(|member| {

@@ -1,4 +1,5 @@
-//! The status of a group: what holds, and figures about key servers, members, policy and keys.
+//! Computes a group's status: its conditions and summaries of its key servers, members, policy and
+//! keys.
 
 mod availability;
 mod facts;
@@ -23,23 +24,24 @@ pub use facts::{Facts, Failure, Host, Members};
 pub use findings::{MEMBERS_AHEAD, PODS_LEFT_BEHIND, POLICY_ACCEPTED};
 pub use keys::{KEY_SERVER_MISMATCH, KEYS_CURRENT, SIGNING_KEY_READY};
 
-/// Reason of several conditions while a group is on its way.
+/// Reason shared by several conditions while a group is being set up.
 const PROVISIONING: &str = "Provisioning";
 
-/// How far the planned time of the next rekey may wander, with the clocks that tell it, before the status changes.
+/// Maximum drift of the next rekey time, caused by clock jitter, that does not update the status.
 const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 
-/// Characters that `status.lastHandledRekeyRequest` takes.
+/// Maximum length of `status.lastHandledRekeyRequest`, in characters.
 const LONGEST_REQUEST: usize = 256;
 
-/// Namespaces that `status.namespaces` takes.
+/// Maximum number of entries in `status.namespaces`.
 const MOST_NAMESPACES: usize = 1000;
 
 pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
     status_with(facts, Vec::new())
 }
 
-/// Returns the status with further conditions. One that exists already is replaced only if it is a `Ready` that holds.
+/// Computes the status and adds `extra_conditions`. An extra condition replaces a computed
+/// condition only if that is `Ready=True`.
 pub fn status_with(facts: &Facts<'_>, more: Vec<Finding>) -> GetVpnGroupStatus {
     let previous = facts.previous.cloned().unwrap_or_default();
     let generation = facts.group.metadata.generation.unwrap_or(0);
@@ -88,14 +90,17 @@ pub fn status_with(facts: &Facts<'_>, more: Vec<Finding>) -> GetVpnGroupStatus {
     }
 }
 
-/// Whether the key servers had a primary once, as far as a status tells.
+/// Returns whether `status` shows that the key servers ever elected a primary.
 pub fn was_formed(status: &GetVpnGroupStatus) -> bool {
     let key_servers = status.key_servers.as_ref();
     key_servers.is_some_and(|key_servers| key_servers.term.is_some())
 }
 
-/// The state that the key servers share, and how often one got lost. Another one counts once the group is served from it, and
-/// while nobody has the one of before: a single key server may have lost its volume, or have that of others.
+/// Returns the Raft cluster ID and the number of times that the cluster's state was lost.
+///
+/// A new ID is adopted only once the new cluster serves the group and no key server reports the old
+/// ID. A single key server with a different ID may just have lost its volume or mounted the wrong
+/// volume.
 fn formation(facts: &Facts<'_>, previous: Option<&KeyServersStatus>) -> (Option<String>, i32) {
     let known = previous.and_then(|previous| previous.formation.clone());
     let lost = previous.map_or(0, |previous| previous.formations_lost);
@@ -183,14 +188,15 @@ fn key_servers(facts: &Facts<'_>, previous: Option<&KeyServersStatus>) -> Option
     })
 }
 
-/// What a key server was when somebody last knew.
+/// Returns a key server's role according to the previous status.
 fn last_role(previous: Option<&KeyServersStatus>, ordinal: usize) -> KeyServerRole {
     let before = previous.and_then(|previous| {
         let mut peers = previous.peers.iter();
         peers.find(|peer| peer.ordinal.0 == small(ordinal))
     });
     match before.map(|peer| peer.role) {
-        // Nobody knows of a primary now.
+        // The key server is not known to be the primary now, so report a former primary as a
+        // secondary.
         Some(KeyServerRole::Primary | KeyServerRole::Secondary) => KeyServerRole::Secondary,
         Some(KeyServerRole::Learner) | None => KeyServerRole::Learner,
     }
@@ -245,15 +251,16 @@ fn keys(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Time) -> KeysSt
         next_rekey_time,
         last_rekey_acknowledged: last.and_then(|last| {
             let acknowledged = last.acknowledged?;
-            // While it is under way the figure changes all the time; it is written once it is final.
+            // The count changes constantly during a rekey, so publish it only when the rekey is
+            // complete.
             last.complete
                 .then(|| format!("{acknowledged}/{}", last.addressed))
         }),
     }
 }
 
-/// Whether a generated signing key is to be replaced: it is the one the status knows, older than `days`, and `days` is
-/// not 0.
+/// Returns whether a generated signing key must be rotated: the `active` key is the key recorded in
+/// `known` and is at least `days` old. Zero `days` disables rotation.
 pub fn rotation_due(
     known: &SigningKeyStatus,
     days: i32,
@@ -269,8 +276,8 @@ pub fn rotation_due(
         && now.0.as_second().saturating_sub(created.0.as_second()) >= i64::from(days) * DAY_SECONDS
 }
 
-/// A value of the annotation [`labels::REKEY_REQUESTED`] as the status tells it: one that is too long for it is cut, with
-/// the fingerprint of the whole at its end.
+/// Formats a [`labels::REKEY_REQUESTED`] annotation value for the status. An overlong value is
+/// truncated and suffixed with the fingerprint of the full value.
 pub fn rekey_request(value: &str) -> String {
     if value.chars().count() <= LONGEST_REQUEST {
         return value.to_owned();
@@ -297,12 +304,13 @@ fn signing_key(
     }
 }
 
-/// A count for a field of 32 bits.
+/// Converts a count to `i32`, saturating at `i32::MAX`.
 fn small(count: impl TryInto<i32>) -> i32 {
     count.try_into().unwrap_or(i32::MAX)
 }
 
-/// A count for a field that JSON carries exactly.
+/// Converts a count to `i64`, saturating at the largest integer that a JSON number represents
+/// exactly.
 fn large(count: u64) -> i64 {
     const MOST: i64 = (1 << 53) - 1;
     i64::try_from(count).unwrap_or(MOST).min(MOST)

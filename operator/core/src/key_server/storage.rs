@@ -1,5 +1,5 @@
-//! Growth of the volumes: a StatefulSet cannot change the size of its claims, so the claims are changed first and the
-//! StatefulSet is then made again around its running pods.
+//! Expands the key servers' volumes. A StatefulSet's claim templates are immutable, so the claims
+//! are resized first, and the StatefulSet is then recreated while its pods keep running.
 
 use super::observed::SetView;
 
@@ -7,20 +7,20 @@ use super::observed::SetView;
 pub struct ClaimView {
     pub name: String,
     pub requested: String,
-    /// Size it has; none while it has no volume.
+    /// The claim's actual capacity, or `None` while the claim is unbound.
     pub capacity: Option<String>,
 }
 
-/// What to do now.
+/// The next step in expanding the key servers' volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorageStep {
-    /// Everything asks for the wanted size, and so do the claims that this StatefulSet will make.
+    /// All claims and the StatefulSet's claim template request at least the desired size.
     Rest,
-    /// Something cannot ask for it yet.
+    /// Expansion must wait for a claim to be bound or for the StatefulSet to be deleted.
     Wait,
-    /// These claims ask for the wanted size.
+    /// The named claims must be resized to the desired size.
     Grow(Vec<String>),
-    /// The StatefulSet is deleted without its pods, to be made again.
+    /// The StatefulSet must be deleted, orphaning its pods, and then recreated.
     Recreate,
 }
 
@@ -38,7 +38,7 @@ pub fn step(size: &str, claims: &[ClaimView], set: Option<&SetView>) -> StorageS
         return StorageStep::Grow(names.collect());
     }
     if !unbound.is_empty() {
-        // The API server lets a claim grow only once it has a volume.
+        // The API server allows resizing only bound claims.
         return StorageStep::Wait;
     }
     match set {
@@ -53,7 +53,7 @@ pub fn step(size: &str, claims: &[ClaimView], set: Option<&SetView>) -> StorageS
     }
 }
 
-/// Claims whose volume is still smaller than asked for.
+/// Returns the names of the claims whose capacity is still below `size`.
 pub fn growing<'a>(size: &'a str, claims: &'a [ClaimView]) -> impl Iterator<Item = &'a str> {
     claims
         .iter()
@@ -64,7 +64,7 @@ pub fn growing<'a>(size: &'a str, claims: &'a [ClaimView]) -> impl Iterator<Item
         .map(|claim| claim.name.as_str())
 }
 
-/// A quantity in thousandths, rounded up; `None` when it is none.
+/// Parses a Kubernetes quantity into milli-units, rounding up. Returns `None` if `text` is invalid.
 fn quantity(text: &str) -> Option<u128> {
     let end = text
         .find(|letter: char| !letter.is_ascii_digit() && letter != '.')

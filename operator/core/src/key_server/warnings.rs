@@ -1,10 +1,10 @@
-//! What a group asks for and does not get as it may expect.
+//! Warnings about GetVpnGroup settings that do not have the effect that users may expect.
 
 use crds::v1alpha1::{
     DeadPeerDetection, DeadPeerDetectionMode, GetVpnGroup, KeyServers, Registration,
 };
 
-/// Advice about a group with this many members, one sentence each.
+/// Returns the warnings for a group with `members` members, one sentence each.
 pub fn group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
     let spec = &group.spec;
     let key_servers = spec.key_servers.as_ref();
@@ -18,7 +18,8 @@ pub fn group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String> {
         .collect()
 }
 
-/// Key servers watch one another by the heartbeats of their cooperation, and never their members.
+/// Warns that `deadPeerDetection` has no effect. Key servers monitor each other with Raft
+/// heartbeats and never monitor members.
 fn watch(key_servers: &KeyServers) -> Option<String> {
     let wanted = &key_servers.dead_peer_detection;
     if *wanted == DeadPeerDetection::default() {
@@ -47,7 +48,8 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
     ))
 }
 
-/// A majority of two is both of them.
+/// Warns that two key servers add no redundancy for rekeys, because a majority of two would need
+/// both.
 fn pair(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
         "`keyServers.replicas` 2 is no more than 1 for rekeys: one of them votes, and without it no key is made until it is \
@@ -56,7 +58,7 @@ fn pair(key_servers: &KeyServers) -> Option<String> {
     })
 }
 
-/// Key servers listen at all their addresses.
+/// Warns that `interfaceName` has no effect, because key servers listen on all addresses.
 fn interface(key_servers: &KeyServers) -> Option<String> {
     let name = key_servers.registration.interface_name.as_deref();
     name.filter(|name| !name.is_empty()).map(|name| {
@@ -67,7 +69,8 @@ fn interface(key_servers: &KeyServers) -> Option<String> {
     })
 }
 
-/// All members register at once when a group starts, or when all its keys ended.
+/// Warns if `requestLimit` is below the member count. All members register at once when a group
+/// starts or all of its keys have expired.
 fn request_limit(wanted: &Registration, members: usize) -> Option<String> {
     let limit = usize::try_from(wanted.request_limit).unwrap_or(0);
     (limit > 0 && limit < members).then(|| {
@@ -78,7 +81,8 @@ fn request_limit(wanted: &Registration, members: usize) -> Option<String> {
     })
 }
 
-/// Fields that are stored for policies that are carried over, and that nothing acts on.
+/// Warns about registration lifetime fields, which exist only for imported policies and have no
+/// effect.
 fn lifetimes(wanted: &Registration) -> Option<String> {
     let default = Registration::default();
     let mut set = Vec::new();

@@ -1,4 +1,4 @@
-//! What the configuration of a member says wherever it runs: in a pod, on a gateway, in a lab.
+//! The parts of a member's configuration that are the same for pods, gateways and labs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -18,24 +18,28 @@ use crate::lists::distinct;
 use crate::names;
 use crate::policy::registration;
 
-/// What a member of one group has to do with it in the place where it runs.
+/// The settings for one group that depend on where the member runs.
 #[derive(Clone, Debug)]
 pub struct Local {
-    /// Where it registers, in the order of trying. `externalKeyServers` of the group go before this and the next.
+    /// The key servers to register with, in order of preference. The group's `externalKeyServers`
+    /// overrides this field and `key_server_identities`.
     pub key_servers: Vec<SocketAddr>,
-    /// Who may be a key server.
+    /// The identities that the member accepts from key servers.
     pub key_server_identities: Vec<IdentityConfig>,
     pub authentication: AuthenticationConfig,
-    /// Flows of the place that stay unencrypted; they come before those of the GroupMember.
+    /// Environment-specific flows that stay unencrypted. They precede the GroupMember's `bypass`
+    /// flows.
     pub clear: Vec<Flow>,
-    /// Addresses of the other members, where the place follows them.
+    /// Addresses of the other members, if the environment tracks them.
     pub others: Option<Vec<IpAddr>>,
-    /// Addresses of the key servers, where the place follows them.
+    /// Addresses of the key servers, if the environment tracks them.
     pub rekey_sources: Option<Vec<IpAddr>>,
 }
 
-/// What a member's configuration says of one group, wherever it runs.
-/// Errors: A value of a resource that admission would have refused.
+/// Builds one group's section of a member's configuration.
+///
+/// # Errors
+/// Fails on a resource value that admission would have rejected.
 pub fn group_config(
     group: &GetVpnGroup,
     member: &GroupMemberSpec,
@@ -81,7 +85,8 @@ pub fn group_config(
     Ok(config)
 }
 
-/// Where `member` registers, in its own order as far as it has one.
+/// Returns the addresses of the external key servers, sorted by the member's `keyServerOrder` if
+/// set.
 pub fn external_key_servers(
     external: &ExternalKeyServers,
     member: &GroupMemberSpec,
@@ -89,7 +94,7 @@ pub fn external_key_servers(
     let mut numbered: Vec<_> = (0..).map(Ordinal).zip(&external.addresses).collect();
     let place = |ordinal: &Ordinal| member.key_server_order.iter().position(|it| it == ordinal);
     numbered.sort_by_key(|(ordinal, _)| place(ordinal).unwrap_or(usize::MAX));
-    // The API server has checked both.
+    // The API server has already validated the addresses and the port.
     let at = |address: &str| {
         Some(SocketAddr::new(
             address.parse().ok()?,
@@ -99,7 +104,8 @@ pub fn external_key_servers(
     numbered.iter().filter_map(|(_, it)| at(it)).collect()
 }
 
-/// A member's configuration as far as its GroupMembers decide, wherever it runs: the rest is as by default.
+/// Builds a member's configuration from its GroupMembers, with defaults for all
+/// environment-specific fields.
 pub(super) fn member_config(
     name: &str,
     identity: IdentityConfig,
@@ -110,13 +116,13 @@ pub(super) fn member_config(
     let sidecars = members.iter().map(|member| &member.sidecar);
     let mtu = sidecars.clone().map(|sidecar| sidecar.mtu_bytes).max();
     let queues = sidecars.map(|sidecar| sidecar.packet_queues).max();
-    // The API server keeps both in their ranges.
+    // The API server has already validated the ranges of both values.
     let mtu = mtu.and_then(|mtu| u16::try_from(mtu).ok());
     let queues = queues.and_then(|queues| u8::try_from(queues).ok());
     MemberConfig {
         name: name.to_owned(),
         interfaces: distinct(interfaces.cloned()),
-        // The GroupMembers of a member agree in it.
+        // All GroupMembers of a member have the same `localInterface`.
         local_interface: members
             .iter()
             .find_map(|member| member.local_interface.clone()),
@@ -141,9 +147,12 @@ pub(super) fn member_config(
     }
 }
 
-/// The configuration of a member outside of pods. `transit` are flows of the place: like those of `allowClear`, they pass
-/// before registration also where a GroupMember has `localBypass: Exclude`.
-/// Errors: A value of a resource that admission would have refused.
+/// Builds the configuration of a member that is not in a pod. Like `allowClear` flows, the
+/// environment's `transit` flows pass before registration even if a GroupMember has
+/// `localBypass: Exclude`.
+///
+/// # Errors
+/// Fails on a resource value that admission would have rejected.
 pub fn host_config(
     name: &str,
     identity: IdentityConfig,
@@ -179,7 +188,7 @@ pub(super) fn is_closed(members: &[&GroupMemberSpec]) -> bool {
     members.all(|member| member.failure_mode == FailureMode::FailClosed)
 }
 
-/// The member by its domain name.
+/// Returns the member's FQDN identity.
 pub(super) fn host_name(name: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
@@ -187,8 +196,8 @@ pub(super) fn host_name(name: &str, namespace: &str) -> IdentityConfig {
     }
 }
 
-/// How the member called `name` in `namespace` names itself to the key servers of `group`: by the subject of its certificate
-/// if the group wants that, else by its domain name.
+/// Returns the IKE identity that the member `name` in `namespace` presents to the key servers of
+/// `group`. This is the certificate subject if the group requires it, and otherwise the FQDN.
 pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityConfig {
     if !group.spec.goes_by_subject() {
         return host_name(name, namespace);
@@ -201,7 +210,7 @@ pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityCon
     }
 }
 
-/// How the key servers of the set of `host` name themselves.
+/// Returns the IKE identity of the key servers that the group `host` owns.
 pub fn key_server_identity(host: &str, namespace: &str) -> IdentityConfig {
     IdentityConfig {
         kind: IdentityKind::Fqdn,
@@ -213,7 +222,7 @@ pub(super) fn group_name(group: &GetVpnGroup) -> &str {
     group.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Adds the flows that are not there yet.
+/// Appends each flow in `more` that `flows` does not already contain.
 pub(super) fn extend(flows: &mut Vec<Flow>, more: &[Flow]) {
     for flow in more {
         if !flows.contains(flow) {
@@ -222,8 +231,10 @@ pub(super) fn extend(flows: &mut Vec<Flow>, more: &[Flow]) {
     }
 }
 
-/// The flows as entries of `bypass` or `allowClear`.
-/// Errors: A value that admission would have refused.
+/// Converts `flows` to `bypass` or `allowClear` entries.
+///
+/// # Errors
+/// Fails on a value that admission would have rejected.
 pub(super) fn entries(flows: &[Flow]) -> Result<Vec<FlowEntry>, ValueError> {
     flows.iter().map(flow::entry).collect()
 }

@@ -1,4 +1,4 @@
-//! The migration of a group's rules with networks. Its steps reach gateways, VMs and pods in rekeys.
+//! Migrates a group's CIDR rules. Rekeys deliver each step to gateways, VMs and pods.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::group_member::status::REGISTERED;
 use crate::lists::distinct;
 use crate::selection::name;
 
-/// Returns the step that the spec asks for.
+/// Returns the target migration step for the group's `direction`.
 pub fn goal(group: &GetVpnGroup) -> MigrationStep {
     match group.spec.direction {
         Direction::Bidirectional => MigrationStep::Bidirectional,
@@ -29,7 +29,8 @@ pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
         .and(group.status.as_ref()?.migration.as_ref())
 }
 
-/// Returns the first status, once there is a rule that encrypts. A group that had such rules before does not start over.
+/// Returns the initial migration status once the policy has a permit rule. A group that already had
+/// permit rules starts at its goal.
 pub fn start(
     controller: &Controller<'_>,
     group: &GetVpnGroup,
@@ -45,7 +46,7 @@ pub fn start(
     Some(controller.start(is_new && permits.any(|it| !it.is_between_members())))
 }
 
-/// Changes a policy so that members are at `step`.
+/// Modifies `policy` to put members at the migration `step`.
 pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
     policy.direction = match step {
         MigrationStep::InboundOnly => policy::Direction::ReceiveOnly,
@@ -69,14 +70,15 @@ pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
     }
 }
 
-/// The state of the key servers that decides about the next step of a group.
+/// The observed key server state that determines a group's next migration step.
 pub struct Observed<'a> {
     pub controller: Controller<'a>,
     pub status: &'a MigrationStatus,
     pub group: &'a GetVpnGroup,
-    /// The GroupMembers of the group in the namespaces that it allows.
+    /// The group's GroupMembers in all allowed namespaces.
     pub members: &'a [&'a GroupMember],
-    /// The registered members by host name, if the key servers have the policy of the step.
+    /// The registered members by host name. `None` until the key servers have applied the current
+    /// step's policy.
     pub registered: Option<&'a BTreeMap<String, MemberRow>>,
     pub last_rekey: Option<&'a LastRekeyStatus>,
 }
@@ -141,7 +143,8 @@ fn name_members(
     describe(what, distinct(names))
 }
 
-/// Returns the conditions of a group. It is `Migrated` when its `members` are too, but their migrations leave it `Ready`.
+/// Returns a group's migration conditions. The group is `Migrated` only when all `members` are, but
+/// their pending migrations do not affect the group's `Ready`.
 pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<Finding> {
     let mut findings = super::conditions(status);
     if let Some(own) = findings

@@ -1,4 +1,4 @@
-//! The migration of a GroupMember's pods under a rule between members.
+//! Migrates a GroupMember's pods under a `between: Members` rule.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,16 +17,17 @@ use crate::feed::PodState;
 use crate::group_member::pods::{has_network, is_going};
 use crate::lists::distinct;
 
-/// Each pod probes its peers for this many seconds before it leaves a step.
+/// Minimum number of one-second probe rounds that each pod completes before the migration advances.
 const MIN_ROUNDS: u32 = 3;
-/// A peer has failed when it has not answered for this many seconds.
+/// Number of seconds without a probe response after which a peer counts as failed.
 const MAX_UNANSWERED: u32 = 8;
-/// A step that is overdue does not wait for pods that are younger than this.
+/// Age in seconds below which a pod counts as new. An overdue migration step does not wait for new
+/// pods.
 const NEW_POD_SECONDS: i64 = 15;
-/// A migrating pod reports every second. An older report proves nothing.
+/// Maximum age of a usable report. A migrating pod reports every second.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
-/// Returns the step that the spec asks for.
+/// Returns the target migration step for the GroupMember's `direction` and `outsiders` settings.
 pub fn goal(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     let step = match member.spec.direction {
         MemberDirection::Inherit => networks::goal(group),
@@ -41,7 +42,8 @@ pub fn goal(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     }
 }
 
-/// Returns the `direction` for the pods' configuration. It must not take them below their step.
+/// Returns the `direction` for the pods' configuration. Returns `Inherit` while the spec's
+/// direction would put the pods below their current migration step.
 pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > goal(group, member) => {
@@ -51,22 +53,22 @@ pub fn configured_direction(group: &GetVpnGroup, member: &GroupMember) -> Member
     }
 }
 
-/// Returns whether the pods refuse connections from outsiders now.
+/// Returns whether the GroupMember's pods currently reject connections from outsiders.
 pub fn denies_outsiders(member: &GroupMember) -> bool {
     member.spec.outsiders == Outsiders::Deny
         && member.migration().is_none_or(|it| it.step == Strict)
 }
 
-/// The state of the cluster that decides about the next step of a GroupMember.
+/// The observed cluster state that determines a GroupMember's next migration step.
 pub struct Observed<'a> {
     pub controller: Controller<'a>,
     pub status: &'a MigrationStatus,
     pub group: &'a GetVpnGroup,
-    /// The GroupMembers of the group in the namespaces that it allows.
+    /// The group's GroupMembers in all allowed namespaces.
     pub members: &'a [&'a GroupMember],
     /// The pods that are members through this GroupMember.
     pub pods: &'a [&'a Pod],
-    /// The names of the running pods that it selects and that have no member yet.
+    /// Names of the running pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
     /// All pods of the group.
     pub roster: &'a [PodState<'a>],
@@ -74,7 +76,8 @@ pub struct Observed<'a> {
 
 impl Observed<'_> {
     pub fn evidence(&self) -> Evidence {
-        // Where pods start all the time, there is never a moment at which all of them have probed.
+        // If new pods start continuously, there is never a moment when all pods have finished
+        // probing. An overdue step therefore ignores new pods.
         let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
@@ -161,7 +164,8 @@ impl Observed<'_> {
             .unwrap_or_default()
     }
 
-    /// The status must not reveal the names of other namespaces' pods.
+    /// Formats a pod for a status message. Pods of other namespaces are shown by address, so that
+    /// their names do not leak.
     fn name(&self, pod: &PodState<'_>) -> String {
         match pod.addresses.first() {
             Some(address) if pod.namespace != self.namespace() => format!("`{address}`"),
@@ -169,7 +173,7 @@ impl Observed<'_> {
         }
     }
 
-    /// Names the `pods` that have no recent report for which `is_enough` holds.
+    /// Returns a message listing the `pods` that have no recent report satisfying `predicate`.
     fn lacking(
         &self,
         what: &str,
@@ -191,7 +195,7 @@ impl Observed<'_> {
         if step == Strict {
             return self.lacking(what, own, |it| it.denies_outsiders);
         }
-        // A pod that is listed later starts with the step.
+        // Pods that joined the roster after the step was published already start with that step.
         let message = own.iter().map(|it| it.step_in).max()?;
         let behind = self
             .roster
@@ -200,7 +204,8 @@ impl Observed<'_> {
         describe(what, behind.map(|it| self.name(it)))
     }
 
-    /// Returns the namespaces whose pods have yet to encrypt as their spec asks, each with its wave and its status.
+    /// Returns the namespace, wave and migration status of each GroupMember that has not yet
+    /// reached its target level of encryption.
     fn pending(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
         self.members.iter().filter_map(|member| {
             let status = member
@@ -220,7 +225,8 @@ impl Observed<'_> {
             .then(|| format!("wave {first} is not complete"))
     }
 
-    /// Returns the problems between the pods `own` and the peers with which they encrypt, or are about to.
+    /// Returns the problems between `own_pods` and the peers that they exchange, or are about to
+    /// exchange, encrypted traffic with.
     fn problems(&self, own: &BTreeSet<&str>) -> Vec<(String, Problem)> {
         let wave = self.controller.spec.wave(self.namespace());
         let concurrent = self.pending().filter(|(_, other, it)| {
@@ -242,7 +248,8 @@ impl Observed<'_> {
                 let Some(peer) = by_address.get(address) else {
                     continue;
                 };
-                // A pod probes its own peers, so the word of another pod cannot roll it back.
+                // Each pod probes its peers itself, so a report from another GroupMember's pod must
+                // not trigger a rollback.
                 let pair = match problem {
                     Problem::NotAdopted { port, service }
                         if own.contains(pod.uid) || own.contains(peer.uid) =>

@@ -1,4 +1,5 @@
-//! What the network itself has to let through for members whose policies hold inside of encrypted packets.
+//! Builds the NetworkPolicies that let getvpn's own traffic through the CNI when members enforce
+//! policies on the inner packets.
 
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
@@ -10,15 +11,18 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::{Labels, directions};
 use crate::labels;
 
-/// What the names of these policies begin with.
+/// Name prefix of the generated NetworkPolicies.
 const PREFIX: &str = "getvpn-";
-/// The label of everything that belongs to getvpn.
+/// The label that marks all getvpn objects.
 const PRODUCT: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// UDP port of encrypted packets (RFC 3948), and of rekeys.
 const ESP_PORT: u16 = 4500;
 
-/// The policy that belongs beside `policy`: for the same pods, as far as they are members, and the same directions, it allows
-/// encrypted packets, registration and enrolment. So it closes no pod that was open. None beside a policy of getvpn's own.
+/// Returns the companion of `policy` that allows ESP, registration and enrolment. Returns `None`
+/// for getvpn's own policies.
+///
+/// The companion covers only the member pods and the directions that `policy` covers, so it never
+/// isolates a pod that was unrestricted.
 pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
@@ -43,7 +47,8 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
             policy_types: Some(types.map(|(_, word)| word.to_owned()).collect()),
             ingress: ingress.then(|| {
                 vec![NetworkPolicyIngressRule {
-                    // Packets also come from gateways, which have no labels.
+                    // Allow any source, because ESP packets also come from gateways, which have no
+                    // labels.
                     from: None,
                     ports: Some(vec![port("UDP", ESP_PORT)]),
                 }]
@@ -72,7 +77,7 @@ fn egress_rules() -> Vec<NetworkPolicyEgressRule> {
     ]
 }
 
-/// One port of a protocol, or with `None` all of them.
+/// Returns a NetworkPolicy port for `protocol`. A `number` of `None` matches all ports.
 pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPolicyPort {
     NetworkPolicyPort {
         protocol: Some(protocol.to_owned()),
@@ -90,7 +95,7 @@ fn peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
     }
 }
 
-/// Selects what has all these labels.
+/// Returns a selector that matches objects with all of `labels`.
 pub(crate) fn matching(labels: Labels) -> LabelSelector {
     LabelSelector {
         match_labels: Some(labels),

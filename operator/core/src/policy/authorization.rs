@@ -1,7 +1,7 @@
-//! Who may join a group, as its key servers are told.
+//! Builds the authorization rules that determine which members may join a group.
 //!
-//! Key servers of several groups take every way in which a member of any of them proves itself. So each group says which of
-//! them is its own.
+//! Shared key servers accept the authentication methods of all their groups. Each group's rules
+//! must therefore be restricted to its own method.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use super::BuildError;
 use crate::group::name;
 use crate::{flow, names, sharing};
 
-/// What the resource says. With pre-shared keys a certificate for the same name is not enough.
+/// Converts the group's `spec.authorization`. In pre-shared key mode, a certificate for an allowed
+/// name does not authorize a member.
 pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildError> {
     let authorization = &group.spec.authorization;
     let mut identities = match authorization.mode {
@@ -28,7 +29,8 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
             patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // Routers with a pre-shared key have no names. Key servers do not apply this pattern to certificates.
+    // GDOI routers with a pre-shared key identify themselves by address. Key servers do not apply
+    // this pattern to certificates.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(patterns(IdentityKind::Address, &["*".to_owned()]));
     }
@@ -43,8 +45,8 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
     })
 }
 
-/// Keeps out the members of other groups whose certificates are from the operator: their subjects name those groups. Where
-/// the user certifies members, only the user knows how subjects tell them apart.
+/// Excludes operator-issued certificates of other groups, whose subjects name those groups. Has no
+/// effect with a user-provided CA, whose subject format the operator does not know.
 pub(super) fn keep_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
     let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
     if by_subject && sharing::has_internal_certificates(group) {
@@ -52,7 +54,8 @@ pub(super) fn keep_to_own_certificates(group: &GetVpnGroup, authorization: &mut 
     }
 }
 
-/// Admits only members of these namespaces. The certificates of another namespace stay valid after the group stops allowing it.
+/// Restricts `authorization` to members in `namespaces`. This is necessary because a namespace's
+/// certificates stay valid after the group stops allowing the namespace.
 pub fn keep_to_namespaces(
     group: &GetVpnGroup,
     authorization: &mut Authorization,
@@ -69,7 +72,8 @@ pub fn keep_to_namespaces(
     };
 }
 
-/// Narrows `admitted` to the subjects that the operator issues for `group` and whose common name has one of `endings`.
+/// Narrows the `allowed` patterns to subjects that the operator issues for `group` and whose common
+/// name ends with one of `suffixes`.
 fn subjects_of(
     group: &GetVpnGroup,
     admitted: &[IdentityPattern],
@@ -85,20 +89,22 @@ fn subjects_of(
     patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
-/// Patterns for just those subjects that `pattern` means and that end in `ending`.
+/// Returns patterns that match exactly the subjects that both match `pattern` and end with
+/// `suffix`.
 fn ending_in(pattern: &str, ending: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
         .map(|(at, _)| pattern.split_at(at))
         .filter(|(_, rest)| subject(rest).matches(IdentityKind::DistinguishedName, ending))
         .map(|(begin, rest)| {
-            // What a star stands for may begin before the ending.
+            // Keep a leading `*`, because the wildcard may also match text before the suffix.
             let star = if rest.starts_with('*') { "*" } else { "" };
             format!("{begin}{star}{ending}")
         })
         .collect();
     if found.is_empty() {
-        // It means nobody here, and must go on to do so: without any pattern everybody may join.
+        // The pattern matches no subject of this group. Keep a pattern that matches nothing,
+        // because an empty list would allow every member.
         found.push(format!("{pattern}{ending}"));
     }
     found
@@ -136,7 +142,7 @@ mod tests {
             ("CN=web-*", "CN=web-*,OU=wan.b,O=getvpn"),
             ("CN=web-*,O=getvpn", "CN=web-*,OU=wan.b,O=getvpn"),
             ("CN=x,OU=wan.b,O=getvpn", "CN=x,OU=wan.b,O=getvpn"),
-            // Nobody of this group has such a subject.
+            // These patterns match no member of the group.
             (
                 "CN=*,OU=wan.a,O=getvpn",
                 "CN=*,OU=wan.a,O=getvpn,OU=wan.b,O=getvpn",

@@ -1,4 +1,5 @@
-//! What a group says about registrations, for both ends: the key servers accept what the members offer.
+//! Converts a group's registration settings for both key servers and members, so that the key
+//! servers accept the members' proposals.
 
 use crds::policy::{
     GdoiPolicy, IkeEncryption, IkeKeyExchange, IkePrf, IkeProposal, RegistrationPolicy,
@@ -10,7 +11,7 @@ use crds::v1alpha1::{
 
 use super::{BuildError, number};
 
-/// For the key servers.
+/// Builds the key servers' registration policy.
 pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, BuildError> {
     let gdoi = &registration.gdoi;
     Ok(RegistrationPolicy {
@@ -34,7 +35,7 @@ pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, 
     })
 }
 
-/// For the configuration of a member: `groups[].proposals`.
+/// Returns the IKE proposals for `groups[].proposals` in a member's configuration.
 pub fn proposals(registration: &Registration) -> Vec<String> {
     let all = registration.proposals.iter();
     all.map(|it| proposal(it).to_string()).collect()

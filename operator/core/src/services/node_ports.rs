@@ -1,6 +1,7 @@
 //! Lets the clients of NodePort and LoadBalancer Services reach a member.
 //!
-//! A node forwards them from an address of its own. If a rule covers that address, the member would drop them as unencrypted.
+//! A node source-NATs these clients to its own address. If a rule covers that address, the member
+//! would otherwise drop their packets for being unencrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,8 +17,8 @@ use crate::bypass_pods::MOST_NETWORKS;
 use crate::group_member::pods::containers;
 use crate::labels;
 
-/// Returns the flows between the `nodes` in `networks` and the ports that `services` expose outside the cluster. If there are too
-/// many addresses, the first ones count.
+/// Returns bypass flows between the `nodes` within `networks` and the pod's ports that `services`
+/// expose outside the cluster. Node addresses beyond `MAX_NETWORKS_PER_FLOW` are ignored.
 pub fn node_port_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,
@@ -46,7 +47,7 @@ pub fn node_port_flows<'a>(
                 protocol: match protocol {
                     ServiceProtocol::Tcp => Protocol::Tcp,
                     ServiceProtocol::Udp => Protocol::Udp,
-                    // Flows cannot name SCTP ports.
+                    // A `Flow` cannot match SCTP ports.
                     ServiceProtocol::Sctp => continue,
                 },
                 protocol_number: None,
@@ -60,7 +61,7 @@ pub fn node_port_flows<'a>(
     flows
 }
 
-/// Returns the ports of a pod to which nodes forward the external clients of a Service from their own addresses.
+/// Returns the pod's ports to which nodes forward a Service's external traffic with SNAT.
 fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
     let Some(spec) = &service.spec else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Services in the form in which the feed carries them.
+//! Converts Services to their representation in the feed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use super::{Candidate, by_service, candidate, cluster_addresses, endpoint_addresses};
 use crate::fingerprint;
 
-/// A Service with an address, whatever it leads to.
+/// A Service with at least one IP address, whether or not its endpoints are members.
 #[derive(Clone, Debug)]
 pub struct FeedService {
-    /// Whether it is one of the namespace's [`super::candidates`].
+    /// Whether the Service is one of its namespace's [`super::candidates`].
     pub(crate) is_candidate: bool,
-    /// Whether members of its own namespace are behind it, or may come to be.
+    /// Whether member pods in the Service's namespace are, or may become, its endpoints.
     pub(crate) leads_to_members: bool,
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
@@ -23,7 +23,7 @@ pub struct FeedService {
     pub(crate) ports: BTreeMap<String, Port>,
 }
 
-/// Converts all Services of a namespace, given its `candidates` in their order.
+/// Converts all Services of a namespace for the feed. `candidates` must be sorted by name.
 pub fn feed_services(
     services: &[&Service],
     slices: &[&EndpointSlice],

@@ -1,4 +1,4 @@
-//! What rules have to do with Services, whoever is behind these.
+//! Determines which Services the group's rules cover, whether or not their endpoints are members.
 
 use std::borrow::Borrow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,8 +17,8 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
 ];
 
-/// The networks that rules name, whatever is done there: once a packet has the address of an endpoint, the whole list
-/// decides about it.
+/// Returns the networks of all rules, both Permit and Deny. Once a packet is translated to an
+/// endpoint's address, the full rule list decides its treatment.
 pub fn ruled_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
@@ -27,15 +27,18 @@ pub fn ruled_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<
     distinct(networks.filter_map(|network| prefix(network).ok()))
 }
 
-/// Whether rules about `networks` concern a Service with these addresses and endpoints. One without endpoints may get
-/// some there, and the node would learn of them before the members do.
+/// Returns whether `networks` cover an address or endpoint of a Service. A Service without
+/// endpoints counts as covered, because it may gain covered endpoints that the node learns of
+/// before the members do.
 pub(super) fn concern(networks: &[IpNet], addresses: &[IpAddr], endpoints: &[IpAddr]) -> bool {
     let ruled = |address: &IpAddr| networks.iter().any(|network| network.contains(address));
     !networks.is_empty() && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(ruled))
 }
 
-/// Addresses of Services that a pod leaves to its node unless members are behind them: those of its name servers and of
-/// the API server, and each that a Deny rule of its groups or a list of its own GroupMembers names alone.
+/// Returns the Service addresses that a pod lets its node translate, unless they target members.
+///
+/// These are the DNS servers, the API server, and each single-host prefix in a Deny rule of the
+/// pod's groups or in its GroupMembers' `bypass` and `allowClear` lists.
 pub fn left_to_node(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],

@@ -1,4 +1,4 @@
-//! One change to a GroupMember, and what it does to all the pods it chooses and to no others.
+//! Tests that a GroupMember change affects all pods that it selects and no other pods.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use operator_core::member::Surroundings;
 use operator_core::member_configuration::{KeyServer, Membership, PodIdentity, configuration};
 use serde_json::{Value, json};
 
-/// The configuration of a pod that belongs to the GroupMember with this place among the objects.
+/// Returns the configuration of pod `web-{pod}` as a member of `objects.members[member_index]`.
 fn of_pod(objects: &Manifests, place: usize, pod: usize) -> WatchAnswer {
     let key_servers: Vec<KeyServer> = (0..3)
         .map(|ordinal| KeyServer {
@@ -49,7 +49,7 @@ fn objects(of_first: &str) -> Manifests {
     load(&text.concat())
 }
 
-/// The document without the order of key servers, and the order.
+/// Splits a configuration into the document without `keyServers` and the `keyServers` list.
 fn split(answer: &WatchAnswer) -> (Value, Vec<Value>) {
     let mut document = answer.configuration.clone();
     let order = document["groups"][0]["keyServers"].take();
@@ -152,7 +152,7 @@ fn with_selection_spread_the_pods_begin_evenly_with_all_key_servers() {
     assert_eq!(of("InOrder").len(), 1);
     let spread = of("Spread");
     assert_eq!(spread.len(), 3);
-    // A quarter to 42 in a hundred each.
+    // Each key server is the first choice of 25% to 42% of the pods.
     assert!(
         spread.values().all(|count| (75..=126).contains(count)),
         "{spread:?}"

@@ -1,4 +1,4 @@
-//! Pods that members talk to unencrypted: which are looked for, and what becomes of their addresses.
+//! Tests the pod queries for `bypassPods` and the flows generated from the pods' addresses.
 
 use std::net::IpAddr;
 

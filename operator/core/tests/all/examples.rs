@@ -1,12 +1,13 @@
-//! Every example is accepted by the admission rules and becomes a policy that the key servers accept.
+//! Every example is accepted by the admission rules and becomes a policy that the key servers
+//! accept.
 
 use std::path::{Path, PathBuf};
 
 use crds::policy::{Action, RekeyTransport};
 use operator_core::{group, namespace, policy};
 
-/// The files of resources: those beside each other, and the group of the quickstart on Kubernetes. What
-/// else lies in folders is for other programs.
+/// Returns the example manifests: the top-level YAML files and the Kubernetes quickstart's group.
+/// The other files in subdirectories are for other tools.
 fn examples() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let mut files: Vec<PathBuf> = std::fs::read_dir(&directory)

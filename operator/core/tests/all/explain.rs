@@ -1,4 +1,4 @@
-//! Why a packet is encrypted, or is not.
+//! Tests the explanation of why a packet is or is not encrypted.
 
 use crate::support::{association, group, load};
 use crds::policy::GroupPolicy;
@@ -55,7 +55,7 @@ fn the_rule_that_fits_a_packet_is_named_or_the_mirror_that_is_missing() {
         says(&tcp("10.5.0.1", "10.5.0.2", (1, 2))),
         "rule `all` of `late` encrypts it"
     );
-    // The first rule decides, by the order of the objects.
+    // The first matching rule wins, with SecurityAssociations sorted by `order`.
     assert_eq!(
         says(&tcp("10.5.0.1", "10.5.0.2", (50_000, 22))),
         "rule `ssh` of `early` leaves it unencrypted"

@@ -1,4 +1,4 @@
-//! A group and its SecurityAssociations, judged together.
+//! Tests the validation of a group together with its SecurityAssociations.
 
 use crate::support::{association, group, load, permit};
 use crds::Manifests;
@@ -88,7 +88,7 @@ fn a_group_without_any_accepted_object_is_not_served() {
     assert_eq!(rejections[0].reason, Reason::NoSecurityAssociations);
 }
 
-/// `count` rules that encrypt between different prefixes, and so are mirrored.
+/// Returns `count` permit rules between different prefixes, each of which needs a mirror rule.
 fn mirrored(count: usize) -> Vec<String> {
     (0..count)
         .map(|index| format!("name: r{index}, action: Permit, source: 10.1.{index}.0/24, destination: 10.2.{index}.0/24"))

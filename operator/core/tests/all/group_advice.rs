@@ -1,4 +1,4 @@
-//! What a group asks for that is not done as asked is said in its condition.
+//! Tests that the `PolicyAccepted` condition warns about ineffective group settings.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,13 @@ use operator_core::key_server::observed::Observed;
 use operator_core::key_server::status::{Facts, Host, Members, POLICY_ACCEPTED, status};
 use operator_core::policy::Summary;
 
-/// The message of the condition `PolicyAccepted` of a group with this spec, which must be true.
+/// Returns the `PolicyAccepted` message for a group with `spec`, asserting that the condition is
+/// true.
 fn said(spec: &str) -> String {
     said_with(spec, 0)
 }
 
-/// As [`said`], of a group with this many members.
+/// Like [`accepted_message`], for a group with `members` members.
 fn said_with(spec: &str, members: usize) -> String {
     let text = format!(
         "apiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: {{ name: voice }}\nspec:\n  groupID: 1\n{spec}"

@@ -1,4 +1,4 @@
-//! What the status of a group says when something is not as it should be.
+//! Tests a group's status in failure and edge cases.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ fn a_generated_signing_key_is_replaced_when_it_reaches_its_age_and_not_twice() {
     let due = |days, present, now| rotation_due(&known, days, present, &at(now));
     assert!(due(30, Some("sha256:aa"), 130));
     assert!(!due(30, Some("sha256:aa"), 129));
-    // A key that the status does not know yet is counted from when it does.
+    // A key's age counts only from when the status records the key.
     assert!(!due(30, Some("sha256:bb"), 130));
     assert!(!due(30, None, 130));
     assert!(!due(0, Some("sha256:aa"), 9_000));
@@ -47,7 +47,7 @@ fn a_long_request_for_a_rekey_is_told_in_as_many_characters_as_the_status_takes(
     assert_ne!(rekey_request(&one), rekey_request(&other));
 }
 
-/// What is known about a group whose key servers are `observed`, and nothing else.
+/// Returns minimal status inputs for a group with the `observed` key servers.
 fn facts<'a>(group: &'a GetVpnGroup, observed: &'a Observed) -> Facts<'a> {
     Facts {
         group,
@@ -169,7 +169,8 @@ fn the_selector_of_the_key_servers_and_the_addresses_it_found_show_together() {
     );
 }
 
-/// What a key server says that has this role and, as primary, reaches the first `reached` of five.
+/// Returns the status of a key server with `role` in a five-node cluster whose first `reached`
+/// peers are reachable.
 fn answer(ordinal: usize, role: &str, reached: usize) -> ServerStatus {
     let peers: Vec<Value> = (0..5)
         .map(|peer| {
@@ -225,7 +226,8 @@ fn key_servers_that_are_cut_off_are_named_with_what_they_do() {
     let (status, reason, words) = said(refuse, split().split_off(3));
     assert_eq!((status.as_str(), reason.as_str()), ("False", "QuorumLost"));
     assert!(words.ends_with("new ones cannot register"), "{words}");
-    // One that joins and has no quorum yet is reached.
+    // A joining key server has no quorum yet, but is not partitioned because the primary reaches
+    // it.
     let joining = vec![answer(0, "Primary", 5), answer(1, "NoQuorum", 5)];
     assert_eq!(said("", joining).1, "QuorumHealthy");
 }
@@ -268,7 +270,7 @@ fn a_key_server_with_another_signing_key_is_named_by_a_condition_and_is_not_take
         }],
         ..answer(ordinal, role, 3)
     };
-    // The one with the volume of another group leads itself, and since long.
+    // Key server 2 has another group's volume and leads its own cluster, with a higher term.
     let servers = [
         server(0, "Primary", 2, "voice-ks-2"),
         server(1, "Secondary", 2, "voice-ks-2"),
@@ -359,7 +361,7 @@ fn key_servers_that_began_anew_are_counted_once_they_serve_and_one_lost_volume_i
         server.groups = vec![serde_json::from_value(view).expect("a group")];
         server
     };
-    // Each status comes after the one before.
+    // Each call uses the status from the previous call as its input.
     let mut previous = GetVpnGroupStatus::default();
     let mut said = |servers: Vec<ServerStatus>| {
         let observed = Observed {
@@ -419,7 +421,7 @@ fn a_group_is_not_ready_when_all_members_had_the_time_to_register_and_none_did()
     let now: Time = serde_json::from_value(json!("2026-01-02T03:14:15Z")).expect("a time");
     let said = |pods: &[(&MemberPod, bool)]| {
         let mut facts = facts(&objects.groups[0], &observed);
-        // How many key servers there should be is not the question.
+        // Set the desired replicas to zero, so that key server readiness does not affect `Ready`.
         if let Some(host) = &mut facts.host {
             host.replicas = 0;
         }

@@ -1,4 +1,4 @@
-//! The pods of key servers: what is given to them, and what replaces them.
+//! Tests the key servers' pod template, and which changes cause pods to be replaced.
 
 use crate::support::{group, load};
 use crds::v1alpha1::LogLevel;
@@ -12,7 +12,7 @@ use operator_core::labels;
 use operator_core::traces::Collector;
 use serde_json::{Value, json};
 
-/// With what the operator's command line says, for a group with `more` in its spec.
+/// Returns the key server inputs for a group with `extra_spec` and the given operator settings.
 fn inputs(more: &str, collector: Option<&str>, image_pull_secrets: &[&str]) -> Inputs {
     let objects = load(&group("voice", 7, more));
     let names = image_pull_secrets.iter();
@@ -110,7 +110,8 @@ fn key_servers_log_as_much_as_their_group_says_and_are_made_again_for_it() {
     assert_ne!(template_hash(&usual), template_hash(&talkative));
 }
 
-/// Key servers of earlier releases read it during an upgrade, and refuse fields that they do not know.
+/// During an upgrade, key servers from earlier releases read the new configuration file and reject
+/// unknown fields.
 #[test]
 fn the_configuration_file_has_no_more_than_it_needs() {
     let mut inputs = inputs("", None, &[]);
@@ -152,7 +153,7 @@ fn the_configuration_file_has_no_more_than_it_needs() {
     );
 }
 
-/// For the alert about certificates that were not renewed in time.
+/// The alert for overdue certificate renewals depends on `certificateRenewBeforeSeconds`.
 #[test]
 fn key_servers_are_told_when_the_operator_renews_their_certificates() {
     let told = |lifetimes: &str| {
@@ -167,7 +168,8 @@ fn key_servers_are_told_when_the_operator_renews_their_certificates() {
     assert_eq!(told(short), 1800, "no new certificate is due at once");
 }
 
-/// Members in pods have certificates of the operator's authority, whoever certified the key servers.
+/// Member pods always have certificates from the operator's CA, even if another CA issued the key
+/// servers' certificate.
 #[test]
 fn the_certificate_of_a_user_is_mounted_with_the_authorities_that_the_operator_wrote_down() {
     let own = inputs(

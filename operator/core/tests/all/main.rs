@@ -1,4 +1,5 @@
-//! From resources to policy, objects, sidecars and status.
+//! Tests the conversion of custom resources into policies, Kubernetes objects, sidecars and
+//! statuses.
 
 mod bulk;
 mod bypass_pods;

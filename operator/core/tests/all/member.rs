@@ -1,4 +1,4 @@
-//! What a member needs to know.
+//! Tests preset expansion and pod selector diagnostics for GroupMembers.
 
 use crate::support::{load, member};
 use crds::v1alpha1::{Flow, GroupMember, Preset};
@@ -66,7 +66,7 @@ fn every_preset_is_written_out_by_default() {
         flow::ports(&all[5].destination_ports),
         Ok(vec![(848, 848), (4500, 4500)])
     );
-    // A key server behind this member: what leaves are its answers.
+    // For a key server behind this member, the outbound packets are the key server's responses.
     assert_eq!(ends(&all[6]), (Some("198.51.100.7/32".to_owned()), None));
     assert_eq!(
         (
@@ -173,7 +173,7 @@ fn a_selector_that_fits_no_pod_is_told_with_the_labels_that_pods_have() {
     for fine in [
         "  podSelector: { matchLabels: { app: web } }\n",
         "  podSelector: {}\n",
-        // That of a machine.
+        // The GroupMember of a gateway or VM has no selector.
         "",
     ] {
         assert_eq!(said(fine, std::slice::from_ref(&web)), None, "{fine}");

@@ -1,4 +1,4 @@
-//! Who gets a certificate for a gateway or VM, and who does not.
+//! Tests the authorization of certificate requests for gateways and VMs.
 
 use crate::support::{group, load, member};
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
@@ -15,7 +15,8 @@ fn edge() -> Wanted {
     Wanted::of("edge.wan.member.getvpn").expect("a name")
 }
 
-/// What is said to somebody who asks for a certificate of `edge`: the reason of a refusal, or nothing.
+/// Requests a certificate for `edge`. Returns the denial reason, or `None` if the request is
+/// approved.
 fn said(group_spec: &str, member_spec: &str, change: impl Fn(&mut Facts<'_>)) -> Option<String> {
     let text = [
         group("voice", 7, group_spec),

@@ -1,4 +1,4 @@
-//! What the status of a GroupMember claims, and what it does not.
+//! Tests the status of a GroupMember.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use operator_core::selection::Selectors;
 use operator_core::{group::validate, policy::build};
 use serde_json::{Value, json};
 
-/// A GroupMember with its group.
+/// Returns the YAML for the group `voice` and a GroupMember that references it.
 fn in_group(name: &str, more: &str) -> String {
     [group("voice", 7, ""), member(name, "voice", more)].concat()
 }
@@ -107,7 +107,8 @@ fn a_change_that_some_pods_did_not_take_is_not_done_and_they_are_named() {
     assert_eq!(named, [("web-2", "StalePolicy"), ("web-4", "StalePolicy")]);
 }
 
-/// Several replicas of the operator hear members; this one may have heard of a time before the registration.
+/// Members report to different operator replicas, so this replica's report may predate the
+/// registration.
 #[test]
 fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
     let mut objects = load(&in_group("phones", ""));
@@ -140,7 +141,7 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
         let counted = status.pods.expect("counts");
         (counted.registered, counted.fail_closed_active)
     };
-    // The status of the group.
+    // Count the fail-closed pods as the group's status does.
     let held_back = |pods: &[MemberPod]| {
         let now = time_from_millis(0).expect("a time");
         let mut counted = Members::default();
@@ -159,7 +160,7 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
     let rows = BTreeMap::from([row(1, 0), row(2, 0)]);
     assert_eq!(judge(&pods, Some(&rows)), (2, 0));
     assert_eq!(held_back(&pods), 0);
-    // While no key server can be asked, the probe alone says it.
+    // While the key servers cannot be queried, the readiness probe alone determines registration.
     assert_eq!(judge(&pods, None), (2, 0));
     pods[1].ready = false;
     assert_eq!(judge(&pods, None), (1, 1));
@@ -167,7 +168,8 @@ fn what_a_member_said_earlier_does_not_outweigh_key_servers_and_probe() {
     assert_eq!(held_back(&pods), 1);
 }
 
-/// Reason and message of the condition `Registered` when the only pod is not registered and says `reason`.
+/// Returns the reason and message of the `Registered` condition when the only pod is unregistered
+/// and reports `reason`.
 fn unregistered(reason: &str, exposed: bool) -> (String, String) {
     let objects = load(&in_group("phones", ""));
     let report = MemberReport {
@@ -305,7 +307,7 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
     assert_eq!((holds.as_str(), reason.as_str()), ("False", "NoSidecar"));
     let words = "2 pods have no sidecar and send unencrypted: `old-1`, `old-2`; restart them";
     assert!(message.starts_with(words), "{message}");
-    // What is wrong with the others is not hidden.
+    // The message still includes the problems of the pods that have a sidecar.
     let (_, reason, message) = judge(&[pod(1)], &["old-1"]);
     assert_eq!(reason, "NoSidecar");
     let words =
@@ -325,7 +327,8 @@ fn no_pod_is_registered_with_a_group_that_there_is_not() {
             group,
             pods: &[pod(1)],
             without_sidecar: &[],
-            // Nobody could be asked: its sidecar says that it has keys.
+            // The key servers could not be queried, and the sidecar's readiness indicates that it
+            // has keys.
             registered: None,
             reports: &BTreeMap::new(),
             sidecar_image: "sidecar:1",
@@ -406,7 +409,7 @@ fn a_gateway_that_nobody_could_reach_before_its_first_registration_is_pointed_ou
         words(""),
         freed("{ name: routing, protocol: OSPF }"),
         freed("{ name: dns, protocol: TCP, sourcePorts: [\"53\"] }"),
-        // What the machine itself asks of others lets nobody in.
+        // A flow for the machine's own outgoing connections allows no management access.
         freed("{ name: updates, protocol: TCP, destinationPorts: [\"443\"] }"),
         freed("{ name: eigrp, protocolNumber: 88 }"),
     ] {
@@ -504,7 +507,7 @@ fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
             vec!["10.1.1.1".to_owned(), "10.1.1.2".to_owned()]
         )
     );
-    // A pod that is made again has another address.
+    // A recreated pod has a different address.
     let mut again = pod(1);
     again.address = Some([10, 1, 7, 9].into());
     assert_eq!(pods(labels, &[again]).1, ["10.1.7.9"]);
@@ -528,7 +531,7 @@ fn pods_and_nodes_without_multicast_are_named_as_soon_as_the_group_wants_it() {
             without_multicast: without.iter().map(|name| (*name).to_owned()).collect(),
             ..MemberReport::default()
         };
-        // Nobody has any keys yet: this is known before there is traffic.
+        // No pod has keys yet, so the problem is detected before any traffic flows.
         let reports = BTreeMap::from([
             ("uid-1".to_owned(), report(&[])),
             ("uid-2".to_owned(), report(without)),
@@ -609,7 +612,8 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
         find(&conditions, TRAFFIC_IN_CLEAR).map(|it| it.status.as_str()),
         Some("True")
     );
-    // One address is encrypted: it works, and the other one is told of.
+    // With one address covered, the GroupMember is ready and the message lists the uncovered
+    // address.
     let conditions = judge("10.0.0.0/8");
     let ready = find(&conditions, READY).expect("there");
     let in_clear = find(&conditions, TRAFFIC_IN_CLEAR).expect("there");
@@ -632,7 +636,7 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
         ready: false,
         ..pod(number)
     };
-    // Every status comes after the one before.
+    // Each call uses the status from the previous call as its input.
     let mut judge = |pods: &[MemberPod], seconds: u64| {
         let status = status(&Facts {
             member: &objects.members[0],
@@ -655,7 +659,8 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
     let job = [made(1, true)];
     assert_eq!(judge(&job, 101), said("True", "PodsStarting"));
     assert_eq!(judge(&job, 161), said("False", "SomeUnregistered"));
-    // The first pods of a Deployment are waited for, later ones may take their time.
+    // A Deployment's first pods must register before the condition is true. Only later pods get the
+    // grace period.
     let deployment = [pod(1), made(2, false)];
     assert_eq!(judge(&deployment, 101), said("False", "SomeUnregistered"));
     assert_eq!(judge(&deployment[..1], 101), said("True", "AllRegistered"));

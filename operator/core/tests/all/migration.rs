@@ -1,4 +1,4 @@
-//! The steps of a migration, decided from a real feed with simulated members.
+//! Tests migration steps against a real feed with simulated members.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ struct World {
     group: GetVpnGroup,
     members: [GroupMember; 2],
     pods: [Pod; 2],
-    /// What each member reports. One without a report has stopped following the feed.
+    /// Each member's report. `None` simulates a member that has stopped following the feed.
     reports: [Option<Report>; 2],
     topic: Option<Topic>,
     started: Instant,
@@ -91,7 +91,7 @@ impl World {
         self.reports[index].as_mut().expect("a report")
     }
 
-    /// Returns the steps after some time.
+    /// Advances the simulation by `seconds` and returns each GroupMember's migration step.
     fn run(&mut self, seconds: u64) -> [MigrationStep; 2] {
         for _ in 0..seconds {
             self.seconds += 1;
@@ -238,7 +238,7 @@ fn a_blocked_pair_holds_the_step_rolls_it_back_and_cannot_undo_a_complete_migrat
     assert_eq!(world.run(30), [Bidirectional; 2]);
     world.block(true);
     assert_eq!(world.run(30), [Bidirectional; 2]);
-    // Nor does it go below a step that the user had chosen.
+    // A rollback never goes below a step that the user selected explicitly.
     for direction in [MemberDirection::InboundOptional, MemberDirection::Inherit] {
         world.members[WEB].spec.direction = direction;
         assert_eq!(world.run(30)[WEB], InboundOptional);

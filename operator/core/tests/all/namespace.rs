@@ -1,4 +1,4 @@
-//! All objects of the three kinds, judged together.
+//! Tests the joint validation of GetVpnGroups, SecurityAssociations and GroupMembers.
 
 use crate::support::{association, group, load, member, permit};
 use operator_core::namespace::{self, Judgement};

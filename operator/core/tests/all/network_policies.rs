@@ -1,4 +1,4 @@
-//! Policies against what they let through.
+//! Tests which connections the resolved NetworkPolicies allow.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,7 +48,7 @@ fn policy(name: &str, spec: &Value) -> NetworkPolicy {
     serde_json::from_value(policy).expect("a policy")
 }
 
-/// Whether one side allows a connection.
+/// Returns whether one direction's `rules` allow a connection with `peer`.
 fn passes(
     side: Option<&Vec<Allowed>>,
     other: IpAddr,
@@ -98,7 +98,8 @@ fn members_decide_as_the_policies_say() {
         let policies: Vec<NetworkPolicy> =
             case.specs.iter().map(|spec| policy("p", spec)).collect();
         for member in &members {
-            // The operator leaves out the members of namespaces that no policy depends on.
+            // The operator omits the member pods of namespaces that no policy depends on, so
+            // omitting them must not change the result.
             if !policies
                 .iter()
                 .any(|it| depends_on(member.pod, it, "shop", namespace))

@@ -1,4 +1,4 @@
-//! What the key servers are given.
+//! Tests the group policy that is sent to the key servers.
 
 use crate::support::{association, group, load, permit};
 use crds::identity::IdentityKind;

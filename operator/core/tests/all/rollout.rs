@@ -1,4 +1,4 @@
-//! The next step with the key servers of a group: what must not be lost on the way.
+//! Tests that key server rollout steps preserve the quorum and stored state.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use operator_core::key_server::observed::{Observed, SetView};
 use operator_core::key_server::rollout::{Goal, Plan, Step, Waiting, plan};
 use serde_json::{Value, json};
 
-/// One key server is wanted.
+/// Returns a rollout goal of one key server.
 fn goal() -> Goal {
     Goal {
         replicas: 1,
@@ -27,7 +27,7 @@ fn set(replicas: usize) -> Option<SetView> {
     })
 }
 
-/// What the second of two key servers says, which leads and alone votes.
+/// Returns the status of the second of two key servers, which is the primary and the only voter.
 fn second_of_two(reaches_the_first: bool) -> ServerStatus {
     let peer = |ordinal: usize, leads: bool, reachable: bool| -> Value {
         json!({
@@ -68,7 +68,7 @@ fn key_servers_that_left_volumes_all_begin_before_there_are_fewer() {
         };
         plan("voice", goal, &observed).replicas
     };
-    // A group that was made again, of which nobody knows that it had three.
+    // The group was recreated, so only the retained volumes show that it had three key servers.
     let again = Goal {
         formed: false,
         kept: 3,

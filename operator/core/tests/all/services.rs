@@ -1,4 +1,4 @@
-//! Which Services a member translates, and where to.
+//! Tests which Services a member translates, and to which endpoints.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,7 +59,7 @@ fn place() -> Place {
     }
 }
 
-/// Judges with one member pod at 10.244.0.3, labelled `app: web`.
+/// Returns the translated Services, given one member pod at 10.244.0.3 with the label `app: web`.
 fn judge(services: &[Service], slices: &[EndpointSlice], more: &str) -> Services {
     let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
     let pods = [MemberPod {
@@ -71,11 +71,13 @@ fn judge(services: &[Service], slices: &[EndpointSlice], more: &str) -> Services
     let services: Vec<&Service> = services.iter().collect();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
     let found = candidates(&services, &slices, &pods, &members, &[]);
-    // What leads to members is translated also where its address is left to the node.
+    // A Service that targets members is translated even if the node would otherwise translate its
+    // address.
     for_place(&found, &place(), &[address("10.96.0.7")])
 }
 
-/// Names of the Services that are translated by a member that is no pod, under these rules.
+/// Returns the names of the Services that are translated because of `rules` alone, with no member
+/// pods.
 fn concerned(
     services: &[Service],
     slices: &[EndpointSlice],
@@ -99,7 +101,7 @@ fn concerned(
     translated.map(|service| service.name).collect()
 }
 
-/// A Service at this address that chooses no pods.
+/// Returns a Service with `cluster_ip` and no pod selector.
 fn without_selector(name: &str, at: &str) -> Service {
     service(name, json!({ "clusterIPs": [at], "selector": {} }))
 }
@@ -435,7 +437,8 @@ fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
             node: "a".to_owned(),
         },
     );
-    // The namespace was withdrawn, which ends the streams of its sidecars.
+    // The namespace no longer participates in the group, so publishing closes this sidecar's
+    // stream.
     topic.subscribe(
         2,
         Subscriber::Sidecar {

@@ -1,4 +1,4 @@
-//! Groups that pods of other namespaces may join.
+//! Tests cross-namespace groups, which pods in other namespaces may join.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +16,14 @@ use crate::support::{association, group, load, member, permit};
 
 const SHOP: &str = "  allowedNamespaces: { from: Selector, names: [shop], selector: { matchLabels: { team: a } } }\n";
 
-/// The group `platform/wan` with its rules.
+/// Returns the group `platform/wan` and its SecurityAssociation.
 fn platform(spec: &str) -> Manifests {
     let rules = association("all", "wan", 1, &[&permit("a", "10.0.0.0/8")], "");
     let text = group("wan", 1, spec) + &rules;
     load(&text.replace("metadata: { ", "metadata: { namespace: platform, "))
 }
 
-/// A group `shop/wan`, and a GroupMember in `shop` that names `platform/wan`.
+/// Returns a group `shop/wan`, and a GroupMember in `shop` that references `platform/wan`.
 fn shop(spec: &str) -> Manifests {
     let member = member("all", "wan, namespace: platform", spec);
     let text = group("wan", 2, "") + &member;

@@ -1,4 +1,4 @@
-//! Programs of several versions in one group: who is named, and when.
+//! Tests the conditions that report version skew between members and key servers.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
     (ordinal, status)
 }
 
-/// Status of a group with key servers and members of these versions.
+/// Returns the status of a group whose key servers and members have the given versions.
 fn of_group(servers: &[&str], members: &[(&str, &str)]) -> GetVpnGroupStatus {
     let own = |(name, version): &(&str, &str)| ((*name).to_owned(), (*version).to_owned());
     let members = Members {
@@ -82,7 +82,8 @@ fn with_members(servers: &[&str], members: Members) -> GetVpnGroupStatus {
     })
 }
 
-/// Status of a GroupMember whose pods tell these versions; `more` is added to its group's spec.
+/// Returns the status of a GroupMember whose pods report the given versions. `group_spec` and
+/// `member_spec` are appended to the specs.
 fn of_member(pods: &[(&str, &str)], more: &str, own: &str) -> GroupMemberStatus {
     let objects = load(&[group("voice", 7, more), member("web", "voice", own)].concat());
     let reports: BTreeMap<String, MemberReport> = pods

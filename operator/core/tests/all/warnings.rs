@@ -1,4 +1,4 @@
-//! What is allowed and yet deserves a look, and what a policy costs.
+//! Tests policy warnings and the number of SAs that a policy uses.
 
 use crate::support::{association, group, load, member, permit};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
@@ -11,7 +11,7 @@ use operator_core::member::{Surroundings, allow_clear};
 use operator_core::namespace;
 use operator_core::policy::{build, revision, summary};
 
-/// Warnings about the only object of a group with these rules.
+/// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {
     let text = [
         group("voice", 1, ""),
@@ -39,7 +39,7 @@ fn of_rules(rules: &[&str]) -> GroupPolicy {
     ])
 }
 
-/// The status of the only object of a group with these rules.
+/// Returns the status of a group's only SecurityAssociation, which has `rules`.
 fn status_of(rules: &[&str]) -> SecurityAssociationStatus {
     let text = [
         group("voice", 1, ""),
@@ -76,7 +76,7 @@ fn rules_for_public_addresses_raise_a_warning_that_names_the_exposure() {
             )]
         );
     }
-    // It stands in the object's condition.
+    // The warning appears in the SecurityAssociation's `Accepted` condition.
     let status = status_of(&[&permit("web", "8.8.8.0/24")]);
     let condition = find(&status.conditions, ACCEPTED).expect("a condition");
     assert!(
@@ -100,7 +100,7 @@ fn a_rule_without_its_mirror_raises_a_warning_that_names_the_flipped_one() {
     assert_eq!(warnings(&[one_way, back]), Vec::<String>::new());
     let by_itself = one_way.replace(", mirror: Disabled", "");
     assert_eq!(warnings(&[&by_itself]), Vec::<String>::new());
-    // Nobody answers from a multicast address.
+    // A multicast address is never a source, so the rule needs no mirror.
     let stream = "name: stream, action: Permit, source: 10.1.0.0/16, destination: 239.1.0.0/16";
     assert_eq!(warnings(&[stream]), Vec::<String>::new());
 }
@@ -128,7 +128,8 @@ fn many_rules_for_adjacent_networks_bring_the_hint_to_summarise() {
 // GET VPN rows 108, 110, 111
 #[test]
 fn a_symmetric_rule_costs_two_sas_an_asymmetric_pair_four_and_a_deny_none() {
-    // As the status of the group has it, and that of the object.
+    // `cost` returns the SA counts from the group's status and from the SecurityAssociation's
+    // status.
     let cost = |rules: &[&str]| {
         let of_group = summary(&of_rules(rules)).security_associations;
         (of_group, status_of(rules).security_associations)
@@ -187,7 +188,7 @@ fn a_flow_that_one_member_keeps_in_clear_changes_nothing_for_the_others() {
         "  bypass: [{ name: ospf, protocol: OSPF }]\n",
     );
     let with_routing = [base.to_vec(), vec![routing]].concat();
-    // The policy of the group, judged with all its members, and what each of them is told.
+    // `evaluate` returns the group's policy revision and each member's fail-close exemptions.
     let told = |text: &[String]| {
         let manifests = load(&text.concat());
         let (groups, associations) = (&manifests.groups, &manifests.security_associations);
@@ -217,7 +218,7 @@ fn what_an_association_leaves_out_has_its_default_in_force() {
     assert_eq!(own.encryption, EspEncryption::Aes256Gcm);
     assert_eq!(own.encapsulation, Encapsulation::Udp);
     assert_eq!(own.anti_replay, AntiReplay::TimeBased { window_ms: 5_000 });
-    // The list has no default.
+    // `spec.rules` has no default.
     let text = [
         group("voice", 1, ""),
         "---\napiVersion: getvpn.dev/v1alpha1\nkind: SecurityAssociation\nmetadata: { name: own }\nspec:\n  groupRef: { name: voice }\n  order: 1\n".to_owned(),
@@ -226,7 +227,8 @@ fn what_an_association_leaves_out_has_its_default_in_force() {
     assert!(errors.to_string().contains("spec.rules"), "{errors}");
 }
 
-/// Names of the pods at these addresses that a group with these rules leaves unencrypted although nobody asked for it.
+/// Returns the names of the pods, given by their addresses, that a group with `rules`
+/// unintentionally leaves unencrypted.
 fn left_out(rules: &[&str], of_group: &str, of_member: &str, pods: &[&[&str]]) -> Vec<String> {
     let text = [
         group("voice", 1, of_group),
@@ -273,7 +275,7 @@ fn pods_with_no_address_in_any_permit_rule_are_found() {
         [""; 0],
         "a port, and one way, are enough"
     );
-    // What is unencrypted for some protocol or for somebody else says nothing of the rest.
+    // A rule for one protocol or for other hosts does not exempt the rest of the pod's traffic.
     for beside in [
         "name: ssh, action: Deny, protocol: TCP, source: 0.0.0.0/0, destination: 0.0.0.0/0, destinationPorts: [\"22\"]",
         "name: ping, action: Deny, protocol: ICMP, source: 10.0.0.0/8, destination: 0.0.0.0/0",
@@ -315,7 +317,7 @@ fn pods_that_are_in_clear_on_purpose_are_not_pointed_out() {
             false,
         ),
         ("", "  bypass: [{ name: routing, protocol: OSPF }]\n", true),
-        // The address of another interface is in no pod's status.
+        // A pod's status does not list the addresses of secondary interfaces.
         ("", "  interfaces: [net1]\n", false),
     ] {
         let found = left_out(&[&other], of_group, of_member, pod);

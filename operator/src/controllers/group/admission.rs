@@ -1,4 +1,4 @@
-//! Whether the operator admits what a group asks for its key servers.
+//! Checks a group's key server settings against the operator's admission policy.
 
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::Secret;
@@ -12,11 +12,11 @@ use crate::authority::present;
 use crate::controllers::worker::Worker;
 use crate::error::Error;
 
-/// What was not done.
+/// An error from reconciling a group's key servers.
 pub(super) enum Fault {
-    /// The group asks for what there cannot be.
+    /// The group's spec is invalid or violates the admission policy.
     Rejected(operator_core::group::Rejection),
-    /// Something did not work.
+    /// An operation, such as an API request, failed.
     Error(Error),
 }
 
@@ -26,8 +26,10 @@ impl From<Error> for Fault {
     }
 }
 
-/// What is not admitted and served all the same, by object, as in installations of earlier versions.
-/// Errors: The first fault where groups are kept to what is admitted.
+/// Checks the key server settings against the admission policy.
+///
+/// If groups are restricted, fails with the first violation. Otherwise, as in older installations,
+/// returns the violations as warnings: pairs of object name and message.
 pub(super) async fn validate(
     worker: &Worker,
     host: &GetVpnGroup,
@@ -51,7 +53,8 @@ pub(super) async fn validate(
         .collect())
 }
 
-/// The DNS names in the certificate that a Secret of the user holds; none while there is no such Secret or certificate.
+/// Returns the DNS names of the certificate in a user-provided Secret, or `None` if the Secret or
+/// the certificate is missing.
 async fn certified(
     worker: &Worker,
     namespace: &str,

@@ -1,4 +1,4 @@
-//! Counts the members of a group in all namespaces that take part.
+//! Counts the members of a group across all participating namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ use crate::observations::Rows;
 use crate::sharing;
 use crate::status::now;
 
-/// Counts the members. `rows` are those that the key servers list, if they answered.
+/// Counts the members of `group`. `rows` is the key servers' member list, or `None` if they did not
+/// respond.
 pub(super) fn count(
     context: &Context,
     group: &GetVpnGroup,
@@ -37,7 +38,8 @@ pub(super) fn count(
             }
             let listed = rows.map(|rows| rows.contains_key(&identity));
             if !concerned(&pod, all).iter().any(of_group) {
-                // It is of this group if the key servers know it.
+                // No GroupMember of this group selects the pod, but it is still a member if the key
+                // servers list it.
                 if listed == Some(true) && is_left_behind(&pod, all) {
                     counted.left_behind.push(name);
                 }

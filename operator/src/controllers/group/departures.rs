@@ -1,5 +1,7 @@
-//! Tells key servers which members ended with their pods. Otherwise these count as silent until they missed some rekeys, which
-//! go to addresses that other pods may have by then.
+//! Reports members whose pods are gone to the key servers.
+//!
+//! Without the report, such members count as unresponsive until they have missed several rekeys.
+//! Those rekeys go to addresses that may already belong to other pods.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,12 +18,13 @@ use super::program::Primary;
 use crate::controllers::worker::Worker;
 use crate::observations::Rows;
 
-/// Pods that are looked for at once. The others wait for the next look at the group.
+/// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
+/// the next reconcile.
 const MOST_AT_ONCE: usize = 100;
 
 impl Primary<'_> {
-    /// The listed members without those that the key servers now know to be gone. What fails is done with the next look at the
-    /// group.
+    /// Reports members whose pods are gone to the key servers, and returns `rows` without them.
+    /// Failures are retried in the next reconcile.
     pub(super) async fn report_departures(&mut self, rows: Arc<Rows>) -> Arc<Rows> {
         let (namespace, group) = (self.namespace, self.name);
         let mut namespaces = BTreeSet::from([namespace]);
@@ -54,7 +57,8 @@ impl Primary<'_> {
             members = registration_ids.len(),
             "told the key servers about members whose pods are gone"
         );
-        // The list may be old: a later pod of the same name may have registered since.
+        // Invalidate the cached member list, because a new pod with the same name may have
+        // registered since it was fetched.
         self.memory.members_listed = None;
         let mut others = Arc::unwrap_or_clone(rows);
         others.retain(|_, row| !registration_ids.contains(&row.registration_id));
@@ -62,7 +66,7 @@ impl Primary<'_> {
     }
 }
 
-/// Registration IDs of members whose pods are gone.
+/// Returns the registration IDs of members whose pods are gone.
 async fn departed(
     worker: &Worker,
     namespace: &str,
@@ -77,7 +81,8 @@ async fn departed(
         pod.is_some_and(|pod| !has_ended(&pod))
             || member.is_some_and(|member| member.spec.pod_selector.is_none())
     });
-    // The watch may not show a new pod yet. The API server knows every pod whose member is listed, unless it is gone.
+    // Confirm with the API server that each pod is gone, because the watch cache may not have a new
+    // pod yet.
     let pods: &Api<Pod> = &Api::namespaced(worker.context.client.clone(), namespace);
     let missed = missed.into_iter().take(MOST_AT_ONCE);
     let questions = missed.map(|(name, row)| async move {

@@ -1,4 +1,5 @@
-//! Keeps evictions when all key servers lose their state or are restored from snapshots: the status of the group remembers them.
+//! Records evictions in the group's status, so that they can be reapplied after all key servers
+//! lose their state or are restored from snapshots.
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
@@ -9,11 +10,13 @@ use crds::v1alpha1::EvictedStatus;
 use super::program::Primary;
 use crate::error::{Asking as _, Error};
 
-/// Identities that a status takes, and octets of one.
+/// Limits on the evicted identities stored in the status: their number, and the length of each in
+/// bytes.
 const MOST: usize = 1_000;
 const LONGEST: usize = 1_024;
 
-/// Returns whether the key servers' state may lack evictions that `known` lists. Otherwise a missing one was admitted again.
+/// Returns whether the key servers may have lost evictions listed in `recorded`. If not, an
+/// identity that they no longer list was readmitted.
 fn may_be_lost(known: &EvictedStatus, formation: &str, view: &GroupStatus) -> bool {
     known.formation != formation
         || known
@@ -23,7 +26,8 @@ fn may_be_lost(known: &EvictedStatus, formation: &str, view: &GroupStatus) -> bo
 }
 
 impl Primary<'_> {
-    /// Evicts again who was evicted before the key servers began again. `formation` names the state that they hold now.
+    /// Reapplies the evictions recorded in the status if the key servers may have lost their state.
+    /// `cluster_id` identifies their current Raft cluster.
     pub(super) async fn restore_evictions(
         &self,
         formation: Option<&str>,
@@ -49,7 +53,8 @@ impl Primary<'_> {
         Ok(())
     }
 
-    /// Who is evicted now, by the state `formation`; `None` where key servers are too old to say.
+    /// Returns the identities currently evicted in the Raft cluster `cluster_id`, or `None` if the
+    /// key server version cannot list them.
     pub(super) async fn evicted(
         &mut self,
         formation: Option<String>,

@@ -1,4 +1,5 @@
-//! The StatefulSet of a group's key servers and everything around it, one step at a time.
+//! Reconciles the StatefulSet of a group's key servers and its supporting objects, one rollout step
+//! at a time.
 
 use std::time::Duration;
 
@@ -27,28 +28,30 @@ use crate::fetch;
 use crate::key_servers::Dialled;
 use crate::metrics::StepLabel;
 
-/// How often Secrets are looked at when nothing about them changed.
+/// Interval for rechecking the key servers' Secrets when their inputs have not changed.
 const SECRETS: Duration = Duration::from_secs(300);
-/// How often while a key server is not ready: it may wait for one that somebody deleted.
+/// Interval for rechecking Secrets while a key server is not ready, since its pod may be waiting
+/// for a deleted Secret.
 const SECRETS_AWAITED: Duration = Duration::from_secs(5);
-/// Without a primary for so long, key servers do not find one by themselves.
+/// Time without a primary after which the key servers are assumed to be unable to elect one.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What is known of a set of key servers.
+/// The observed state of a group's key servers and the progress of their rollout.
 #[derive(Default)]
 pub(super) struct SetState {
     pub(super) observed: Observed,
-    /// How to ask it; none while it has no authorities.
+    /// Admin API client; `None` until the group's CAs exist.
     pub(super) dialled: Option<Dialled>,
-    /// What is done about it; none for another group's.
+    /// The current rollout step; `None` if the key servers belong to another group.
     pub(super) step: Option<Step>,
-    /// Claims whose volumes still grow.
+    /// Names of the PVCs whose volumes are still being expanded.
     pub(super) growing: Vec<String>,
-    /// What the operator does not admit and serves all the same, by object.
+    /// Tolerated violations of the admission policy, as pairs of object name and message.
     pub(super) remarks: Vec<(String, String)>,
 }
 
-/// Looks at the key servers of `host`. What is found out is in `state`, whatever fails.
+/// Reads the state of the key servers of `host` into `set_state`. Partial results remain there on
+/// error.
 pub(super) async fn observe(
     worker: &Worker,
     namespace: &str,
@@ -62,8 +65,8 @@ pub(super) async fn observe(
     Ok(())
 }
 
-/// Brings the key servers of `host`, which `guests` share, a step nearer to what is asked for. What is known of them is in
-/// `state`, whatever fails.
+/// Performs one rollout step on the key servers of `host`, which `guests` share. The observed state
+/// remains in `set_state` on error.
 pub(super) async fn reconcile(
     worker: &Worker,
     host: &GetVpnGroup,
@@ -73,7 +76,8 @@ pub(super) async fn reconcile(
     memory: &mut Memory,
 ) -> Result<(), Fault> {
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
-    // First of all: key servers that run are told of and get their policy, whether or not the rest can be done.
+    // Observe first, so that running key servers appear in the status and receive their policy even
+    // if a later step fails.
     let seen = observe(worker, &namespace, &group, state).await;
     let inputs = Inputs::new(host, guests, &worker.defaults).map_err(Fault::Rejected)?;
     if paused {
@@ -86,18 +90,19 @@ pub(super) async fn reconcile(
     let objects = objects(&inputs);
     apply_owned(worker, &objects, &mut foreign).await?;
     if seen.is_err() {
-        // The authorities of a new group were made just now.
+        // Observe again, because the CAs of a new group were only just created.
         observe(worker, &namespace, &group, state).await?;
     }
     if !foreign.iter().all(Foreign::is_dispensable) {
-        // Those that run go on; one that is made now would have something of somebody else.
+        // Stop before the StatefulSet, because a new pod would use a third-party object. Running
+        // key servers are unaffected.
         return Err(Error::Foreign(foreign).into());
     }
     let mut goal = goal(host, &inputs, &state.observed, memory);
     goal.kept = kept(worker, host, &goal, &state.observed).await?;
     let mut next = plan(&group, &goal, &state.observed);
     if changes(&next.step) {
-        // Nothing that takes a key server away is decided on an old view.
+        // Plan again from live data, so that a stale cache never causes a key server to be removed.
         let mut fresh = fetch::observed_now(&worker.context.client, &namespace, &group).await?;
         if let Some(dialled) = &state.dialled {
             fresh.servers = dialled.statuses(&fresh.pods).await;
@@ -116,13 +121,14 @@ pub(super) async fn reconcile(
             let uid = set.map(|set| set.uid.clone()).unwrap_or_default();
             return recreate(worker, &inputs, uid).await.map_err(Fault::Error);
         }
-        // A new StatefulSet would end at once all key servers that leave one by one.
+        // Defer recreation during a scale-down. A new StatefulSet would stop all surplus key
+        // servers at once instead of one by one.
         StorageStep::Recreate => Ok(()),
     };
     let applied = stateful_set(worker, &inputs, objects.stateful_set, &next).await;
     aside(&mut foreign, applied)?;
     execute_step(worker, &inputs, state, &next.step).await?;
-    // Volumes that cannot grow keep nothing else from being done.
+    // Return a volume expansion error only now, so that it does not block the other steps.
     grown?;
     if foreign.is_empty() {
         Ok(())
@@ -131,8 +137,8 @@ pub(super) async fn reconcile(
     }
 }
 
-/// Sees to the Secrets, after `period` also when nothing about them changed. Answers those of somebody else that have the
-/// names of ours.
+/// Reconciles the key servers' Secrets if their inputs changed or `check_interval` has elapsed.
+/// Returns the third-party Secrets with conflicting names.
 async fn secrets(
     worker: &Worker,
     inputs: &Inputs,
@@ -141,7 +147,8 @@ async fn secrets(
     memory: &mut Memory,
 ) -> Result<Vec<Foreign>, Error> {
     let present = runtime::clock::now();
-    // Users change these keys without touching the group, and new pods have the new key at once.
+    // Track the version of the pre-shared key Secret. Users edit it without changing the group, and
+    // new pods use the new key immediately.
     let keys = match &inputs.pre_shared_keys {
         Some(name) => worker.secrets.version(&inputs.namespace, name).await?,
         None => None,
@@ -155,13 +162,15 @@ async fn secrets(
         return Ok(Vec::new());
     }
     let foreign = worker.secrets.ensure(inputs, know_readers).await?;
-    // Nobody tells when a name becomes free.
+    // After a name conflict, recheck on every reconcile, because no watch event signals that it was
+    // resolved.
     memory.secrets_checked = foreign.is_empty().then_some(present);
     memory.secrets_for = wanted;
     Ok(foreign)
 }
 
-/// Everything but the StatefulSet. What is somebody else's is added to `foreign`.
+/// Applies the key servers' supporting objects, but not the StatefulSet. Name conflicts are
+/// appended to `conflicts`.
 async fn apply_owned(
     worker: &Worker,
     objects: &build::Objects,
@@ -203,7 +212,8 @@ fn goal(host: &GetVpnGroup, inputs: &Inputs, observed: &Observed, memory: &mut M
     }
 }
 
-/// [`Goal::kept`]: looked for where there may become fewer key servers, and only their volumes tell how many had a vote.
+/// Computes [`Goal::kept`] from the existing PVCs. The PVCs are read only if the cluster may shrink
+/// and they are the only record of how many Raft voters it had.
 async fn kept(
     worker: &Worker,
     host: &GetVpnGroup,
@@ -213,7 +223,8 @@ async fn kept(
     let made_before = match &observed.set {
         Some(set) if goal.formed || set.replicas <= goal.replicas => return Ok(0),
         None if goal.formed => None,
-        // Volumes of its own hold nothing yet. Those of an earlier group of its name do.
+        // Count only volumes left by an earlier group with the same name. This group's own volumes
+        // have no state yet.
         _ => host.creation_timestamp(),
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
@@ -221,7 +232,7 @@ async fn kept(
     fetch::kept_volumes(client, &namespace, &group, made_before.as_ref()).await
 }
 
-/// Whether a step takes something away.
+/// Returns whether the step transfers leadership, or removes or replaces a key server.
 const fn changes(step: &Step) -> bool {
     matches!(
         step,
@@ -229,7 +240,8 @@ const fn changes(step: &Step) -> bool {
     )
 }
 
-/// What is due about the volumes. Those that still grow are in `state`.
+/// Returns the next step of a volume resize, and records the PVCs that are still expanding in
+/// `set_state`.
 async fn volumes(
     client: &Client,
     inputs: &Inputs,
@@ -240,8 +252,9 @@ async fn volumes(
     let Some(set) = &state.observed.set else {
         return Ok(StorageStep::Rest);
     };
-    // A StatefulSet of the wanted size may have taken over smaller claims, of an earlier group of its name. It makes
-    // none of another size itself: once all are right, there is nothing to look for until it or the wanted size is another.
+    // A StatefulSet with the desired size may have adopted smaller PVCs from an earlier group with
+    // the same name. It never creates PVCs of another size itself. So once all PVCs match, skip the
+    // check until the StatefulSet is replaced or the desired size changes.
     let wanted = Some((set.uid.clone(), size.clone()));
     if memory.volumes_for == wanted {
         return Ok(StorageStep::Rest);
@@ -262,7 +275,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
     for name in claims {
         let what = || format!("{GROW} {namespace}/{name} grow to {size}");
         let found = api.get_metadata_opt(name).await.doing(what)?;
-        // Another one may have its name by now.
+        // Check ownership again, because an unrelated PVC may have taken the name.
         let Some(claim) = found.filter(|it| is_claim_of(&inputs.group, &it.metadata)) else {
             continue;
         };
@@ -276,7 +289,8 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
     Ok(())
 }
 
-/// Deletes the StatefulSet and leaves its pods alone. It is made again, with larger volumes, once it is gone.
+/// Deletes the StatefulSet and orphans its pods. A later reconcile recreates it with larger
+/// volumes.
 async fn recreate(worker: &Worker, inputs: &Inputs, uid: String) -> Result<(), Error> {
     let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
     let api: Api<StatefulSet> = Api::namespaced(worker.context.client.clone(), namespace);
@@ -294,7 +308,7 @@ async fn stateful_set(
     let present = store.get(&inputs.namespace, &wanted.name_any());
     if let Some(present) = &present {
         if present.metadata.deletion_timestamp.is_some() {
-            // It is made again once it is gone.
+            // Wait for the deletion to finish before recreating the StatefulSet.
             return Ok(());
         }
         wanted = with_claims_of(wanted, present);
@@ -303,7 +317,8 @@ async fn stateful_set(
         .as_ref()
         .and_then(|present| present.spec.as_ref()?.replicas);
     let before = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
-    // A new key server takes whichever claim has the name of its own, and deletes it in the end.
+    // Check for third-party PVCs first. A new key server would use any PVC with the expected name,
+    // and that PVC would be deleted with it.
     let (client, new) = (&worker.context.client, before..next.replicas);
     fetch::claims_are_free(client, &inputs.namespace, &inputs.group, new).await?;
     let wanted = with_replicas(wanted, next.replicas);

@@ -1,4 +1,4 @@
-//! Takes a group's rules with networks through the steps of its migration.
+//! Advances the migration of a group's network-based rules.
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
@@ -20,7 +20,7 @@ fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<Controller<'a
     })
 }
 
-/// Returns the stored status of the migration, or else the first one.
+/// Returns the stored migration status, or the initial status if none is stored yet.
 pub(super) fn current(
     group: &GetVpnGroup,
     policy: Option<&GroupPolicy>,
@@ -29,7 +29,7 @@ pub(super) fn current(
     stored.or_else(|| networks::start(&controller(group, &now())?, group, policy?))
 }
 
-/// Returns the group's status, with the migration that follows `current`.
+/// Builds the group's status, advancing the migration from `current`.
 pub(super) fn status(
     stores: &Stores,
     facts: &Facts<'_>,

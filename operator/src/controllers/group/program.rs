@@ -1,4 +1,5 @@
-//! Gives key servers the policy of a group, hands rekey requests and signing keys on, and asks for members.
+//! Synchronizes a group with its primary key server through the admin API: pushes the policy and
+//! signing keys, forwards rekey requests, and lists members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,40 +24,41 @@ use crate::observations::Rows;
 use crate::status::now;
 use crate::{api, group_pods};
 
-/// How often members are listed when their number and their keys are as before.
+/// Maximum age of the cached member list while the member count and key generation are unchanged.
 const LISTING: Duration = Duration::from_secs(60);
-/// Entries of the Secret with a signing key: encrypted PKCS#8 in PEM, and what opens it.
+/// Entries of a signing key Secret: the encrypted PKCS#8 key in PEM, and its passphrase.
 const SIGNING_KEY: &str = "key.pem";
 const PASSPHRASE: &str = "passphrase";
 
 /// The desired state of a group on its key servers.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
-    /// `None` while the group's resources are refused.
+    /// The policy to push; `None` while the group's resources fail validation.
     pub(super) policy: Option<&'a GroupPolicy>,
     /// The namespaces that may have members; `None` if all may.
     pub(super) namespaces: Option<&'a BTreeSet<String>>,
 }
 
-/// What became of it.
+/// The result of synchronizing a group with its primary key server.
 #[derive(Default)]
 pub(super) struct Programmed {
-    /// Whether the key servers hold the policy; none when there is no primary to ask.
+    /// Whether the desired policy is active on the key servers; `None` if unknown, for example
+    /// without a primary.
     pub(super) in_force: Option<bool>,
-    /// Why they refused it.
+    /// The error message if the policy was rejected.
     pub(super) refused: Option<String>,
-    /// The registered members, by host name in lower case.
+    /// The registered members, keyed by lowercase host name.
     pub(super) rows: Option<Arc<Rows>>,
-    /// Value of the rekey annotation that was acted on and that the status does not tell yet.
+    /// Value of the rekey annotation that has been handled but is not recorded in the status yet.
     pub(super) handled_rekey_request: Option<String>,
-    /// Why the key in a Secret is not the group's: reason and message.
+    /// Condition reason and message if the signing key could not be imported from its Secret.
     pub(super) signing_key_fault: Option<(&'static str, String)>,
-    /// Who was evicted; `None` when nobody could say.
+    /// The evicted members; `None` if the key servers could not list them.
     pub(super) evicted: Option<EvictedStatus>,
 }
 
-/// Does what is due at the primary. `observed` shows the group as it is afterwards, and `done` what was done, whatever
-/// fails.
+/// Synchronizes the group with the primary key server. Updates `observed` with the group's new
+/// state and records progress in `outcome`, even on error.
 pub(super) async fn program(
     worker: &Worker,
     group: &GetVpnGroup,
@@ -70,7 +72,7 @@ pub(super) async fn program(
     let Some((ordinal, client)) = dialled.primary(observed) else {
         return Ok(());
     };
-    // Members stay known when a question fails.
+    // Start from the cached member list, so that it survives a failed request.
     done.rows = worker.observations.get(&own, &name);
     let mut primary = Primary {
         worker,
@@ -97,7 +99,7 @@ pub(super) async fn program(
     };
     let server = observed.servers.get(&ordinal);
     let formation = server.and_then(|server| server.formation.clone());
-    // Before members come that were evicted.
+    // Restore evictions early, before evicted members can register again.
     primary
         .restore_evictions(formation.as_deref(), &view)
         .await?;
@@ -128,12 +130,12 @@ fn replace_view(observed: &mut Observed, ordinal: usize, view: GroupStatus) {
 
 enum Pushed {
     Same,
-    /// They took it; the group is now so.
+    /// The key servers accepted the policy and returned this group status.
     Taken(Box<GroupStatus>),
     Refused(String),
 }
 
-/// The primary key server, asked about one group.
+/// Admin API operations for one group on its primary key server.
 pub(super) struct Primary<'a> {
     pub(super) worker: &'a Worker,
     pub(super) group: &'a GetVpnGroup,
@@ -144,7 +146,7 @@ pub(super) struct Primary<'a> {
 }
 
 impl Primary<'_> {
-    /// Gives the policy unless the key servers have it.
+    /// Sends the policy to the key servers, unless it is already active.
     async fn push_policy(
         &mut self,
         wanted: &GroupPolicy,
@@ -187,7 +189,8 @@ impl Primary<'_> {
         Ok(Pushed::Taken(Box::new(view)))
     }
 
-    /// Sees that the key of the Secret is the one that signs.
+    /// Imports the signing key from its Secret, or rotates a generated key when due. Returns a
+    /// condition reason and message if the Secret cannot be used.
     async fn signing_key(
         &mut self,
         view: &GroupStatus,
@@ -210,7 +213,7 @@ impl Primary<'_> {
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
-        // One that members are being told of is as good as there.
+        // Treat a key that is still being announced to members as already installed.
         let held = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
         let fingerprint = held.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
@@ -229,7 +232,7 @@ impl Primary<'_> {
             label: reference.name.clone(),
             encrypted_pem: pem.to_string(),
             passphrase: passphrase.trim_end_matches(['\r', '\n']).to_owned(),
-            // Another key of this name is never replaced without somebody's word.
+            // Never replace a different key with the same label automatically.
             overwrite: false,
         };
         match self.client.import_signing_key(self.name, &request).await {
@@ -249,8 +252,8 @@ impl Primary<'_> {
         }
     }
 
-    /// Replaces a generated key that is older than the group wants. Its age is counted from when its fingerprint was first
-    /// seen, which the status keeps.
+    /// Rotates a generated signing key that is older than the group's rotation period. The age
+    /// counts from when its fingerprint was first seen, which the status records.
     async fn rotate(&self, view: &GroupStatus) -> Result<(), Error> {
         let status = self.group.status.as_ref();
         let known = status.and_then(|status| status.signing_key.as_ref());
@@ -272,12 +275,14 @@ impl Primary<'_> {
         Ok(())
     }
 
-    /// One rekey for each value of the annotation; that value, until the status tells it.
+    /// Triggers one rekey per value of the rekey annotation. Returns that value until the status
+    /// records it as handled.
     async fn rekey(&mut self) -> Result<Option<String>, Error> {
         let Some(request) = due_rekey(self.group) else {
             return Ok(None);
         };
-        // The status may not get written: that must not make one rekey after the other.
+        // Also track the request in memory, so that a failing status update does not cause repeated
+        // rekeys.
         if self.memory.rekey_request.as_ref() != Some(&request) {
             let asked = self.client.rekey(self.name, &RekeyRequest::default()).await;
             asked.asking("ask for a rekey")?;
@@ -286,7 +291,8 @@ impl Primary<'_> {
         Ok(Some(request))
     }
 
-    /// The members: as last listed, unless their number or their keys changed or some time went by.
+    /// Returns the registered members. Uses the cached list unless it has expired or the member
+    /// count or key generation has changed.
     async fn rows(&mut self, view: &GroupStatus) -> Result<Arc<Rows>, Error> {
         let (namespace, name) = (self.namespace, self.name);
         let present = runtime::clock::now();
@@ -307,7 +313,7 @@ impl Primary<'_> {
     }
 }
 
-/// The request for a rekey that the status does not tell as handled.
+/// Returns the annotation's rekey request, unless the status records it as handled.
 fn due_rekey(group: &GetVpnGroup) -> Option<String> {
     let request = rekey_request(group.annotations().get(labels::REKEY_REQUESTED)?);
     let status = group.status.as_ref();
@@ -315,8 +321,8 @@ fn due_rekey(group: &GetVpnGroup) -> Option<String> {
     (handled != Some(&request)).then_some(request)
 }
 
-/// Deletes groups at the key servers that no resource asks for any more, also from `observed`. A resource that is refused
-/// keeps what it has.
+/// Deletes groups that no longer have a GetVpnGroup from the key servers and from `observed`. A
+/// group whose resource fails validation is kept.
 pub(super) async fn remove_foreign_groups(
     worker: &Worker,
     namespace: &str,
@@ -332,7 +338,8 @@ pub(super) async fn remove_foreign_groups(
     };
     let mut removed: Vec<String> = Vec::new();
     for group in &server.groups {
-        // Looked up now: the key servers may know a group that was made since this work began.
+        // Read the cache again, because the group may have been created after this reconcile
+        // started.
         let object = worker.context.stores.groups.get(namespace, &group.name);
         if object.is_some_and(|object| asks_for(&object, host, group.group_id)) {
             continue;
@@ -350,8 +357,10 @@ pub(super) async fn remove_foreign_groups(
     server.groups.retain(|group| !removed.contains(&group.name));
 }
 
-/// Whether a resource asks the key servers of `host` for the group that has its name and this number there. A resource
-/// never changes its number: another one is that of an earlier resource, whose state was on volumes that were kept.
+/// Returns whether `object` defines the group with `group_id` on the key servers of `host`.
+///
+/// The group ID of a resource is immutable. A different ID therefore belongs to a deleted resource
+/// whose state survived on retained volumes.
 fn asks_for(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()

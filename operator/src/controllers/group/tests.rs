@@ -1,4 +1,4 @@
-//! Groups whose names are taken, from the resource to its status.
+//! Tests how the group controller handles and reports name conflicts.
 
 use clap::Parser;
 use crds::v1alpha1::GetVpnGroupStatus;
@@ -46,7 +46,8 @@ pub(in crate::controllers) async fn worker(
     Arc::new(Worker::new(context, Arc::new(Queues::default())))
 }
 
-/// Looks after the group once. What its condition says about names that are taken.
+/// Reconciles the group once. Returns the message of the `Stalled` condition if there is a name
+/// conflict.
 async fn look(server: &ApiServer, worker: &Arc<Worker>) -> Option<String> {
     let object = server.get(GROUP).expect("the group");
     let object: GetVpnGroup = serde_json::from_value(object).expect("a group");
@@ -92,7 +93,7 @@ async fn a_group_leaves_what_is_not_its_own_alone_says_so_and_goes_on_without() 
     assert!(message.contains(claim), "{message}");
     assert!(server.get(STATEFUL_SET).is_none());
 
-    // Key servers need no certificate of administrators.
+    // Key servers can start without the admin certificate Secret.
     server.remove(CLAIM);
     let message = look(&server, &worker).await.expect("a name is taken");
     assert!(

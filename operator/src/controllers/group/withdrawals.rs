@@ -14,10 +14,10 @@ use crate::error::{Asking as _, Error};
 use crate::observations::Rows;
 
 impl Primary<'_> {
-    /// Evicts the members that are not in the `admitted` namespaces, and returns the others.
+    /// Evicts the members outside the `admitted` namespaces and returns the remaining members.
     ///
-    /// If the key servers hold the policy that refuses these namespaces, the names need not stay on the list of evicted members.
-    /// They are removed from it, so that the pods can join when their namespace is allowed again.
+    /// If the active policy already rejects those namespaces, the members are then removed from the
+    /// eviction list. That lets the pods rejoin when their namespace is allowed again.
     pub(super) async fn evict_withdrawn(
         &mut self,
         mut rows: Arc<Rows>,
@@ -55,7 +55,8 @@ impl Primary<'_> {
         Ok(rows)
     }
 
-    /// Excludes members with one rekey. Returns `false` if the key servers are too old for that.
+    /// Evicts several members with a single rekey. Returns `false` if the key server version does
+    /// not support this.
     async fn evict_together(&self, rows: &[&MemberRow]) -> Result<bool, Error> {
         let Some((first, others)) = rows.split_first() else {
             return Ok(true);

@@ -1,4 +1,5 @@
-//! The parts of a GroupMember's status that come from the feed: its migration and its unencrypted flows.
+//! The parts of a GroupMember's status that come from the feed: its migration and its unencrypted
+//! flows.
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
@@ -24,7 +25,7 @@ pub(super) struct Accepted<'a> {
     pub(super) member: &'a GroupMember,
     pub(super) group: &'a GetVpnGroup,
     pub(super) policy: &'a GroupPolicy,
-    /// The pods that are members through it.
+    /// The pods that joined the group through this GroupMember.
     pub(super) pods: &'a [&'a Pod],
 }
 
@@ -33,7 +34,8 @@ impl Accepted<'_> {
         self.policy.rules().any(Rule::is_between_members)
     }
 
-    /// Returns the next status of the migration. `unmarked` names the selected pods that have no member.
+    /// Returns the next migration status. `without_member` names the selected pods that have not
+    /// joined the group.
     pub(super) async fn migration(
         &self,
         unmarked: &[String],
@@ -77,7 +79,8 @@ impl Accepted<'_> {
             now: &now(),
         };
         let Some(status) = member.migration() else {
-            // Pods that encrypt already must not stop, as when their GroupMember is created again.
+            // Pods that already encrypt must keep encrypting, for example when their GroupMember is
+            // recreated.
             let has_members = self.pods.iter().any(|it| has_network(it));
             return Ok(Some(
                 controller.start(!not_joined.is_empty() && !has_members),

@@ -1,4 +1,4 @@
-//! Reads the pods and Services of namespaces from the watches into the input of the feeds.
+//! Converts the cached pods and Services of each namespace into input for the feeds.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::context::Context;
 use crate::enrolment::member_config;
 use crate::judged::Judged;
 
-/// Remembers the objects that each [`RosterPod`] was made from, and converts only those that have changed.
+/// Incremental converter that tracks the source objects of each [`RosterPod`] and reconverts only
+/// those that changed.
 #[derive(Default)]
 pub(super) struct Reader {
     sources: HashMap<String, (Arc<Judged>, Vec<Arc<Pod>>)>,

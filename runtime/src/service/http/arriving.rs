@@ -1,4 +1,4 @@
-//! The body of a request while it arrives.
+//! A request body wrapper that enforces a deadline and the endpoint's memory limit.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use tokio::time::Sleep;
 
 use crate::places::{Places, Visit};
 
-/// How long the body of a request may take to arrive.
+/// Maximum time to receive a complete request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a body did not arrive.
+/// An error from receiving a request body.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unfinished<E> {
-    /// The peer was too slow.
+    /// The client did not send the body before the deadline.
     #[error("the request did not arrive in time")]
     Late,
-    /// Too much is held at the same time, and this is the most of it.
+    /// The endpoint's buffer limit was reached, and this client is the largest consumer.
     #[error("too much is asked at the same time")]
     TooMuch,
     #[error(transparent)]
     Connection(E),
 }
 
-/// A request under way. What it holds is free when this is dropped.
+/// Guard for an in-flight request. Dropping it releases the request's share of the buffer limit.
 pub(super) struct Request {
     places: Arc<Places>,
     visit: Arc<Visit>,
@@ -37,7 +37,7 @@ impl Request {
         Self { places, visit }
     }
 
-    /// Its body, which counts what arrives and has a deadline.
+    /// Wraps the request's body, so that received bytes are counted and the deadline is enforced.
     pub(super) fn body<B: Body>(&self, incoming: B) -> Arriving<B> {
         if incoming.is_end_stream() {
             self.visit.arrived();
@@ -58,7 +58,7 @@ impl Drop for Request {
     }
 }
 
-/// The body of a request.
+/// A request body with a deadline, whose bytes count against the endpoint's buffer limit.
 pub(super) struct Arriving<B> {
     incoming: B,
     places: Arc<Places>,
@@ -108,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    /// A body of which nothing comes.
+    /// A body that never yields any data.
     struct Silent;
 
     impl Body for Silent {

@@ -1,4 +1,4 @@
-//! Endpoints as their peers see them.
+//! Tests of the HTTP server's limits, from the client side.
 
 use axum::body::Bytes;
 use axum::routing::{get, post};
@@ -8,7 +8,7 @@ use tokio::sync::Barrier;
 
 use super::*;
 
-/// Serves `router` to so many connections.
+/// Serves `router` on a loopback port with the given connection limit.
 async fn start(most_connections: usize, router: Router) -> SocketAddr {
     start_with(Duration::from_secs(60), most_connections, router).await
 }
@@ -37,7 +37,7 @@ async fn start_with(
     address
 }
 
-/// A connection from 127.0.0.`host`.
+/// Connects to `address` from 127.0.0.`host`.
 async fn connect(host: u8, address: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     let source = SocketAddr::from(([127, 0, 0, host], 0));
@@ -100,14 +100,14 @@ async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_the
         let part =
             b"POST / HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
         stream.write_all(part).await.expect("sent");
-        // The server asks for the rest: it has the head.
+        // `100 Continue` confirms that the server has read the headers.
         let mut go_on = [0; 25];
         stream.read_exact(&mut go_on).await.expect("an answer");
         assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"{").await.expect("sent");
         unfinished.push(stream);
     }
-    // From the same address as the others: it is the whole request that counts.
+    // Connect from the same address, to show that completing the request is what matters.
     let mut good = connect(3, address).await;
     let request =
         b"POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: 4\r\n\r\ngood";

@@ -1,4 +1,5 @@
-//! The way to the collector: one request after the other, from the thread that sends spans.
+//! A blocking HTTP client for the trace collector, which sends one request at a time from the
+//! exporter thread.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -15,22 +16,24 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::clock;
 
-/// How long connection and answer may take together.
+/// Total timeout for connecting and receiving the response.
 const ANSWER: Duration = Duration::from_secs(5);
-/// Largest answer in octets: it says at most how many spans were refused, and why.
+/// Maximum response size in bytes. A response contains at most the number of rejected spans and a
+/// reason.
 const LARGEST: usize = 64 << 10;
-/// A collector may be away for long; the log tells of it once in this time.
+/// Minimum interval between warnings about export failures, since a collector may be down for a
+/// long time.
 const TELL_EVERY: Duration = Duration::from_secs(600);
 
-/// Sends requests and says when nobody takes them.
+/// An OTLP HTTP client that logs when exports start failing and when they recover.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     line: OnceLock<Result<Line, String>>,
-    /// When the log last told that the collector takes nothing; none while it does.
+    /// Time of the last warning about a failed export; `None` while exports succeed.
     told: Mutex<Option<Instant>>,
 }
 
-/// What a request needs. The thread that sends spans has no event loop, so there is one here.
+/// An HTTP client with its own tokio runtime, because the exporter thread has none.
 #[derive(Debug)]
 struct Line {
     executor: Runtime,
@@ -40,7 +43,7 @@ struct Line {
 #[async_trait]
 impl HttpClient for Collector {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        // Without user and password, which an address may have.
+        // Log only the host, because the URL may contain credentials.
         let host = request.uri().host().unwrap_or_default().to_owned();
         let secure = request.uri().scheme_str() == Some("https");
         let answer = match self.line.get_or_init(|| Line::new(secure)) {
@@ -103,7 +106,8 @@ impl Line {
                 .enable_all()
                 .build()
                 .map_err(|error| error.to_string())?,
-            // Between requests nobody would notice that a connection ended, so each has its own.
+            // Disable connection pooling. The runtime is idle between requests and would not notice
+            // a closed connection.
             client: Client::builder(TokioExecutor::new())
                 .pool_max_idle_per_host(0)
                 .build(connector),

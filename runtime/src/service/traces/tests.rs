@@ -11,7 +11,7 @@ fn length(span: &Received) -> Duration {
     Duration::from_nanos(span.end_time_unix_nano - span.start_time_unix_nano)
 }
 
-/// A port that takes connections and never answers.
+/// Returns a listener that accepts connections but never responds, and its URL.
 fn silent() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = format!("http://{}/v1/traces", listener.local_addr().expect("bound"));
@@ -42,12 +42,12 @@ fn a_collector_gets_work_with_its_parts_its_times_and_its_failure() {
     assert!(collector.services.contains("getvpn-keyserver"));
 }
 
-/// How long a process takes to do much work and to end, with a collector that never answers.
+/// Measures the time to record many spans and shut down while the collector never responds.
 fn work_and_end() -> Duration {
     let (listener, address) = silent();
     let traces = Traces::new("keyserver", &address).expect("an address");
     let begun = clock::now();
-    // More than the queue takes.
+    // Record more spans than the export queue holds.
     for _ in 0..10_000 {
         traces.record("registration", begun, |_| {});
     }
@@ -59,7 +59,8 @@ fn work_and_end() -> Duration {
 
 #[test]
 fn a_collector_that_never_answers_delays_neither_work_nor_end() {
-    // A busy machine can make one try slow. Waiting for the collector would make every try slow.
+    // A busy machine can slow down one attempt, but blocking on the collector would slow down all
+    // five.
     let slow: Vec<Duration> = std::iter::repeat_with(work_and_end)
         .take(5)
         .take_while(|took| *took >= Duration::from_secs(3))

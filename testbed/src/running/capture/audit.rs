@@ -1,4 +1,4 @@
-//! Judges a stream of packets: nothing protected, unencrypted, no initialisation vector used twice.
+//! Audits captured packets for plaintext leaks of protected traffic and for IV reuse.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -11,7 +11,7 @@ use super::classify::{Classifier, Kind};
 use super::frame::Packet;
 use crate::state::Lab;
 
-/// Unencrypted flows that a report names at most.
+/// Maximum number of plaintext flows listed in a report.
 const NAMED_FLOWS: usize = 20;
 
 /// A flow that should have been encrypted.
@@ -21,38 +21,40 @@ pub struct ClearFlow {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub protocol: u8,
-    /// Source and destination port, when it has ports.
+    /// Source and destination port, if the protocol has ports.
     pub ports: Option<(u16, u16)>,
 }
 
-/// What a capture showed.
+/// The results of auditing a capture.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditReport {
     pub packets: u64,
     pub esp_in_udp: u64,
-    /// ESP as IP protocol 50.
+    /// Number of native ESP packets (IP protocol 50).
     pub raw_esp: u64,
     pub ike: u64,
-    /// Unencrypted packets of flows that the policy protects.
+    /// Number of plaintext packets that the policy requires to be encrypted.
     pub clear_protected: u64,
-    /// Packets that hold the canary unencrypted.
+    /// Number of packets that contain the canary string in plaintext.
     pub canary: u64,
-    /// Everything else: cooperation of key servers, neighbour discovery, flows left clear.
+    /// Number of other packets, such as Raft traffic, neighbour discovery and flows exempt from
+    /// encryption.
     pub other: u64,
-    /// Pairs of SPI and initialisation vector seen with two different packets.
+    /// Number of ESP packets that reused the SPI and IV of a different packet.
     pub iv_reused: u64,
-    /// ESP packets seen more than once, bit for bit.
+    /// Number of exact duplicates of earlier ESP packets.
     pub repeated: u64,
     pub spis: usize,
-    /// Packets that the capture had no room for; what it says about the rest still holds.
+    /// Number of packets dropped because the capture buffer was full. The results for the captured
+    /// packets remain valid.
     pub capture_dropped: u64,
-    /// Some of the flows unencrypted.
+    /// A sample of the flows that leaked in plaintext.
     pub clear_flows: Vec<ClearFlow>,
 }
 
 impl AuditReport {
-    /// Whether nothing was seen that must not be, and nothing was missed.
+    /// Returns whether the capture was complete and showed no plaintext leak or IV reuse.
     pub fn is_clean(&self) -> bool {
         self.clear_protected == 0
             && self.canary == 0
@@ -61,17 +63,18 @@ impl AuditReport {
     }
 }
 
-/// The judge of one capture.
+/// An auditor that checks captured frames for plaintext leaks and IV reuse.
 pub struct Audit {
     classifier: Classifier,
     canary: Vec<u8>,
     report: AuditReport,
-    /// For each SPI, the hash of the packet that used each initialisation vector.
+    /// Hash of the first packet seen with each IV, indexed by SPI and IV.
     seen: HashMap<u32, HashMap<u64, u64>>,
 }
 
 impl Audit {
-    /// A judge for one lab; packets that hold `canary` (unless empty) are counted as leaks.
+    /// Creates an auditor for a lab. Packets that contain `canary` count as leaks, unless `canary`
+    /// is empty.
     pub fn new(lab: &Lab, canary: &[u8]) -> Self {
         Self::with_classifier(Classifier::new(lab), canary)
     }
@@ -85,7 +88,7 @@ impl Audit {
         }
     }
 
-    /// Judges one Ethernet frame.
+    /// Audits one Ethernet frame.
     pub fn frame(&mut self, frame: &[u8]) {
         self.report.packets += 1;
         if !self.canary.is_empty() && contains(frame, &self.canary) {
@@ -137,7 +140,7 @@ impl Audit {
         }
     }
 
-    /// The report, with the number of packets that the capture had no room for.
+    /// Returns the report so far. `capture_dropped` is the number of packets that the capture lost.
     pub fn report(&self, capture_dropped: u64) -> AuditReport {
         AuditReport {
             spis: self.seen.len(),

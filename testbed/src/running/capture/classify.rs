@@ -1,4 +1,4 @@
-//! Says of each packet on the wire whether it is ESP, IKE, or something unencrypted that a group's policy protects.
+//! Classifies captured packets as ESP, IKE, leaked plaintext or other traffic.
 
 use std::net::IpAddr;
 
@@ -14,25 +14,26 @@ const NAT_TRAVERSAL_PORT: u16 = 4500;
 /// ICMPv6 types of neighbour discovery, which never leave the link (RFC 4861).
 const NEIGHBOUR_DISCOVERY: std::ops::RangeInclusive<u8> = 133..=137;
 
-/// What a packet is.
+/// The classification of a captured packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind<'a> {
     /// ESP, in UDP or as IP protocol 50.
     Esp {
-        /// Whether it is inside UDP.
+        /// Whether the ESP packet is UDP-encapsulated.
         in_udp: bool,
         /// The whole ESP packet.
         packet: &'a [u8],
     },
-    /// IKE, G-IKEv2 rekeys and their acknowledgements included.
+    /// IKE, including G-IKEv2 rekeys and their acknowledgements.
     Ike,
-    /// A flow that the policy of the sender's group protects, unencrypted.
+    /// A plaintext packet that the sender's group policy requires to be encrypted.
     ClearProtected,
     Other,
 }
 
 impl Kind<'_> {
-    /// SPI and the 8-octet IV of an ESP packet, which every cipher of this product has.
+    /// Returns the SPI and the 8-byte IV of an ESP packet. Every supported cipher has at least 8 IV
+    /// bytes.
     pub fn spi_and_iv(&self) -> Option<(u32, u64)> {
         let Self::Esp { packet, .. } = self else {
             return None;
@@ -43,7 +44,7 @@ impl Kind<'_> {
     }
 }
 
-/// The ordered rules that hold for what one node sends.
+/// The ordered rules that apply to a node's outbound traffic.
 #[derive(Debug, Clone)]
 struct Sender {
     addresses: [IpAddr; 2],
@@ -57,7 +58,7 @@ pub struct Classifier {
 }
 
 impl Classifier {
-    /// A classifier that knows the lab's members and the policies of their groups.
+    /// Creates a classifier from the lab's members and their group policies.
     pub fn new(lab: &Lab) -> Self {
         let sender = |sender: &Node, member: &Node| {
             let policies = lab
@@ -75,7 +76,7 @@ impl Classifier {
                     .collect(),
             }
         };
-        // The first member in front of a host encrypts for it.
+        // A host's traffic is encrypted by its first gateway member.
         let hosts = lab.hosts.iter().filter_map(|host| {
             let member = lab.node(host.behind.first()?).ok()?;
             Some(sender(host, member))
@@ -141,7 +142,7 @@ impl Classifier {
     }
 }
 
-/// Rules of a group, first to be looked at first.
+/// Returns a group's rules in evaluation order.
 fn ordered_rules(policy: &GroupPolicy) -> Vec<Rule> {
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
@@ -170,7 +171,7 @@ fn matches(rule: &Rule, packet: &Packet<'_>) -> bool {
     protocol && addresses && ports
 }
 
-/// Control traffic of a link is outside any group's policy.
+/// Returns whether the packet is link-local control traffic, to which group policies do not apply.
 fn stays_on_link(packet: &Packet<'_>) -> bool {
     let local_multicast = match packet.destination {
         IpAddr::V4(address) => address.octets()[..3] == [224, 0, 0],

@@ -4,28 +4,29 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-/// Link type of Ethernet.
+/// The pcap link type for Ethernet.
 const ETHERNET: u16 = 1;
 
-/// A pcapng file under way.
+/// A streaming pcapng writer.
 pub struct CaptureFile<W: Write> {
     out: W,
 }
 
 impl<W: Write> CaptureFile<W> {
-    /// Begins the file and names the interfaces, in the order of their numbers.
+    /// Writes the section header and one interface description block per entry of `interfaces`.
+    /// Interface IDs follow that order.
     pub fn new(out: W, interfaces: &[String]) -> io::Result<Self> {
         let mut file = Self { out };
         let mut section = Vec::new();
         section.extend(0x1a2b_3c4d_u32.to_le_bytes()); // byte-order magic
         section.extend([1, 0, 0, 0]); // version 1.0
-        section.extend((-1_i64).to_le_bytes()); // length not given
+        section.extend((-1_i64).to_le_bytes()); // section length: unspecified
         file.block(0x0a0d_0d0a, &section)?;
         for name in interfaces {
             let mut body = Vec::new();
             body.extend(ETHERNET.to_le_bytes());
             body.extend([0; 2]);
-            body.extend(0_u32.to_le_bytes()); // no limit to the length of a packet
+            body.extend(0_u32.to_le_bytes()); // snap length: unlimited
             option(&mut body, 2, name.as_bytes()); // if_name
             option(&mut body, 9, &[9]); // if_tsresol: nanoseconds
             option(&mut body, 0, &[]);
@@ -34,7 +35,7 @@ impl<W: Write> CaptureFile<W> {
         Ok(file)
     }
 
-    /// Adds one packet, seen on the interface with this number.
+    /// Writes a frame that was captured on the given pcapng interface ID.
     pub fn packet(&mut self, interface: u32, time: Duration, frame: &[u8]) -> io::Result<()> {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let [high, low] = [nanoseconds >> 32, nanoseconds & 0xffff_ffff]

@@ -1,10 +1,10 @@
-//! Reads what matters of an Ethernet frame: addresses, protocol, ports, payload.
+//! Minimal Ethernet frame parser that extracts IP addresses, protocol, ports and payload.
 
 use std::net::IpAddr;
 
 use etherparse::{EtherType, IpNumber, Ipv6ExtensionSlice, LaxIpSlice, LaxIpv6Slice};
 
-/// Length of an Ethernet header without tags.
+/// Length of an Ethernet header without VLAN tags.
 pub(super) const ETHERNET_HEADER: usize = 14;
 
 /// IP protocol numbers used here.
@@ -22,24 +22,26 @@ pub mod protocol {
 pub struct Packet<'a> {
     pub source: IpAddr,
     pub destination: IpAddr,
-    /// Protocol of the payload, behind IPv6 extension headers.
+    /// Protocol of the payload, after any IPv6 extension headers.
     pub protocol: u8,
-    /// Whether this is a fragment other than the first, so that it has no ports.
+    /// Whether this is a non-initial fragment, which has no ports.
     pub later_fragment: bool,
-    /// What follows the IP headers, without link-layer padding.
+    /// The bytes after the IP headers, without link-layer padding.
     pub payload: &'a [u8],
-    /// Where `payload` starts in the frame.
+    /// Offset of `payload` in the frame.
     pub payload_offset: usize,
 }
 
 impl<'a> Packet<'a> {
-    /// Reads an IPv4 or IPv6 packet; `None` for anything else or malformed.
+    /// Parses an IPv4 or IPv6 packet from an Ethernet frame. Returns `None` for other or malformed
+    /// frames.
     ///
-    /// The payload ends with the frame where the packet is truncated, and where its length field is 0: a packet of
-    /// segmentation offload is longer than the field can say. An Authentication Header is payload, as ESP is.
+    /// The payload extends to the end of the frame if the packet is truncated or its length field
+    /// is 0, as in oversized GSO packets. AH is treated as payload, like ESP.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER..)?).ok()?;
-        // `skipped` are all headers that etherparse reads, which may be more than those before our payload.
+        // `skipped` is the length of all headers that etherparse consumed. It can exceed `start`,
+        // the offset of our payload.
         let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
         {
             (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
@@ -73,7 +75,7 @@ impl<'a> Packet<'a> {
         })
     }
 
-    /// Source and destination port of TCP and UDP.
+    /// Returns the source and destination port of a TCP or UDP packet.
     pub fn ports(&self) -> Option<(u16, u16)> {
         let has_ports = matches!(self.protocol, protocol::TCP | protocol::UDP);
         if !has_ports || self.later_fragment {
@@ -82,7 +84,7 @@ impl<'a> Packet<'a> {
         Some((u16_at(self.payload, 0)?, u16_at(self.payload, 2)?))
     }
 
-    /// The payload of a UDP datagram.
+    /// Returns the payload of a UDP datagram.
     pub fn udp_payload(&self) -> Option<&'a [u8]> {
         if self.protocol != protocol::UDP || self.later_fragment {
             return None;
@@ -91,7 +93,8 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// The protocol of the payload, whether it is a later fragment, and where it starts; `None` if a header cannot be read.
+/// Skips the IPv6 extension headers. Returns the payload's protocol, whether it is a non-initial
+/// fragment, and its offset; or `None` if a header is malformed.
 fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
     use Ipv6ExtensionSlice::{Authentication, DestinationOptions, Fragment, HopByHop, Routing};
     let (mut next, mut start) = (ip.header().next_header(), ip.header().slice().len());
@@ -102,7 +105,8 @@ fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
             }
             Fragment(header) => {
                 (next, start) = (header.next_header(), start + header.slice().len());
-                // What follows is data, even if it looks like a header (RFC 8200 §4.5).
+                // The rest of a non-initial fragment is data, even if it looks like a header
+                // (RFC 8200 §4.5).
                 if header.fragment_offset().value() != 0 {
                     return Some((next, true, start));
                 }
@@ -110,7 +114,8 @@ fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
             Authentication(_) => break,
         }
     }
-    // Hop-by-hop, routing, fragment, destination options (RFC 8200 §4).
+    // A remaining hop-by-hop, routing, fragment or destination options header (RFC 8200 §4) means
+    // that parsing stopped early.
     let unread = matches!(next.0, 0 | 43 | 44 | 60);
     (!unread).then_some((next, false, start))
 }
@@ -122,9 +127,9 @@ pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
 
 #[cfg(test)]
 pub(super) mod samples {
-    //! Frames made by hand, octet for octet after RFC 791, RFC 768 and RFC 8200.
+    //! Test frames, built byte by byte according to RFC 791, RFC 768 and RFC 8200.
 
-    /// An Ethernet frame with an IPv4 packet from 10.1.`from`.2 to 10.1.`to`.2.
+    /// Builds an Ethernet frame with an IPv4 packet from 10.1.`from`.2 to 10.1.`to`.2.
     pub(crate) fn ipv4(from: u8, to: u8, protocol: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![0; 12];
         frame.extend([0x08, 0x00, 0x45, 0]);

@@ -1,4 +1,4 @@
-//! Reads all packets that enter the core, on a thread of its own, until told to stop.
+//! Captures all packets that enter the core router, on a background thread.
 
 use std::io::{PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
@@ -17,30 +17,31 @@ use super::offload;
 use crate::error::LabError;
 use crate::namespace;
 
-/// `PACKET_STATISTICS`: packets seen and dropped.
+/// Socket option that returns the numbers of received and dropped packets.
 const PACKET_STATISTICS: i32 = 6;
-/// Packets wait here while the judge works; the kernel counts those that find no room.
+/// Size of the socket receive buffer. The kernel counts the packets that it drops when the buffer
+/// is full.
 const RECEIVE_BUFFER_OCTETS: i32 = 256 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
-    /// Time since 1970-01-01 UTC.
+    /// Capture time since the UNIX epoch.
     pub time: Duration,
-    /// The kernel's index of the interface it came in on.
+    /// Kernel index of the ingress interface.
     pub interface: usize,
     pub bytes: &'a [u8],
 }
 
-/// A capture under way; the judge `J` sees each packet.
+/// A running packet capture. `J` is the state that the per-frame callback updates.
 pub struct LiveCapture<J> {
     thread: JoinHandle<Result<(J, u64), LabError>>,
     stop: PipeWriter,
 }
 
 impl<J: Send + 'static> LiveCapture<J> {
-    /// Starts to capture in a namespace; returns once packets are being kept.
+    /// Starts capturing in a network namespace, and returns once the capture socket is open.
     ///
-    /// `judge` is called on the capture's thread with each packet.
+    /// `on_frame` is called on the capture thread with `state` and each frame.
     pub fn start(
         namespace: &str,
         judge: J,
@@ -67,9 +68,10 @@ impl<J: Send + 'static> LiveCapture<J> {
         Ok(Self { thread, stop })
     }
 
-    /// Ends the capture after what has arrived until now; returns the judge and the number of
-    /// packets that the kernel had no room for.
-    /// Errors: What went wrong during the capture.
+    /// Processes the packets received so far and stops the capture.
+    ///
+    /// Returns the callback's state and the number of packets that the kernel dropped, or the error
+    /// that ended the capture.
     pub fn finish(self) -> Result<(J, u64), LabError> {
         drop(self.stop);
         join(self.thread)
@@ -114,7 +116,8 @@ fn drain<J>(
         let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer) {
             Ok(received) => received,
             Err(Errno::EAGAIN) => return Ok(()),
-            // A packet whose offload cannot be described, or an interface that went away.
+            // Skip the packet if `virtio_net_hdr` cannot represent its GSO type, or if its
+            // interface went down.
             Err(Errno::EINVAL | Errno::ENETDOWN | Errno::EINTR) => continue,
             Err(error) => return Err(LabError::system("read a captured packet")(error)),
         };
@@ -139,7 +142,7 @@ fn drain<J>(
     }
 }
 
-/// The kernel's count of packets that found the buffer full.
+/// Returns the number of packets that the kernel dropped because the receive buffer was full.
 fn dropped(socket: &Socket) -> u64 {
     // struct tpacket_stats { unsigned int tp_packets, tp_drops; }
     let statistics: [u8; 8] =

@@ -1,6 +1,6 @@
-//! Captures in the core what crosses the lab's wires, and judges it.
+//! Packet capture and leak auditing on the lab's core router.
 //!
-//! Each packet is seen once, where it enters the core from the node that sent it.
+//! Each packet is captured once, as it enters the router from the sending node.
 
 mod audit;
 mod classify;

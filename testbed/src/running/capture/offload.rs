@@ -1,20 +1,19 @@
-//! Splits a packet of UDP segmentation offload into the datagrams it stands for.
+//! Splits a UDP GSO packet into its individual datagrams.
 //!
-//! The kernel hands a capture the unsplit packet together with the size of a segment
-//! (`struct virtio_net_hdr`); on a real wire each segment is a packet of its own.
+//! A packet socket receives the unsegmented packet and the segment size (`struct virtio_net_hdr`).
+//! On a physical link, each segment would be a separate packet.
 
 use super::frame::{ETHERNET_HEADER, Packet, protocol};
 
-/// Length of `struct virtio_net_hdr`, which stands before each frame.
+/// Length of the `struct virtio_net_hdr` that precedes each frame.
 pub(super) const OFFLOAD_HEADER: usize = 10;
-/// `VIRTIO_NET_HDR_GSO_UDP_L4`.
+/// The `gso_type` for UDP segmentation (`VIRTIO_NET_HDR_GSO_UDP_L4`).
 const UDP_SEGMENTS: u8 = 5;
-/// Length of a UDP header.
 const UDP_HEADER: usize = 8;
 
-/// Calls `sink` once for each packet that the captured octets stand for.
+/// Calls `sink` with each segment of a captured UDP GSO packet, or once with any other frame.
 ///
-/// `captured` begins with the offload header; TCP segmentation offload is passed on unsplit.
+/// `captured` starts with a `virtio_net_hdr`. TCP GSO packets are not split.
 pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     let Some((header, frame)) = captured.split_at_checked(OFFLOAD_HEADER) else {
         return;
@@ -42,7 +41,7 @@ pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     }
 }
 
-/// Sets the IP and UDP length fields to what the frame holds now.
+/// Updates the IP and UDP length fields to match the frame's size.
 fn correct_lengths(frame: &mut [u8], udp: usize) {
     let length = |from: usize| u16::try_from(frame.len().saturating_sub(from)).unwrap_or(u16::MAX);
     let (ipv4_total, ipv6_payload, datagram) = (

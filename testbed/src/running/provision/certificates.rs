@@ -1,4 +1,4 @@
-//! Certificate authorities and end-entity certificates of a lab.
+//! CAs and end-entity certificates of a lab.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::error::LabError;
 use crate::state::write_private;
 
-/// Organization in every subject.
+/// The Organization (O) of every certificate subject.
 const ORGANIZATION: &str = "getvpn lab";
 
 const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[
@@ -21,13 +21,13 @@ const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[
     ExtendedKeyUsagePurpose::ClientAuth,
 ];
 
-/// An authority that issues certificates for this lab only.
+/// A CA that issues the certificates of one lab.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
-/// Names and addresses of one certificate.
+/// Common name and subject alternative names of a certificate.
 #[derive(Debug, Clone, Default)]
 pub struct Subject {
     pub common_name: String,
@@ -35,13 +35,14 @@ pub struct Subject {
     pub addresses: Vec<IpAddr>,
 }
 
-/// The distinguished name for a common name, as RFC 4514 writes it: last component first.
+/// Returns the distinguished name for `common_name` in RFC 4514 format, which lists the last RDN
+/// first.
 pub(super) fn distinguished_name(common_name: &str) -> String {
     format!("CN={common_name},O={ORGANIZATION}")
 }
 
 impl Authority {
-    /// A new authority with a new key.
+    /// Generates a self-signed CA with a new key.
     pub fn new(common_name: &str) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
         let parameters = authority(common_name).map_err(failed)?;
@@ -53,7 +54,7 @@ impl Authority {
         })
     }
 
-    /// An authority that [`Self::save`] wrote down.
+    /// Loads a CA that was written by [`Self::save`].
     pub(super) fn open(common_name: &str, path: &Path) -> Result<Self, LabError> {
         let failed = |error: rcgen::Error| provision_error(common_name, &error);
         let read = |ending: &str| {
@@ -67,25 +68,26 @@ impl Authority {
         })
     }
 
-    /// Writes certificate and key into the lab's directory, for members that are added later: `path` with the endings `pem`
-    /// and `key`.
+    /// Writes the CA's certificate and key to `path` with the extensions `pem` and `key`, so that
+    /// members can be added later.
     pub(super) fn save(&self, path: &Path) -> Result<(), LabError> {
         let key = Zeroizing::new(self.issuer.key().serialize_pem());
         write_private(&path.with_extension("pem"), self.certificate.as_bytes())?;
         write_private(&path.with_extension("key"), key.as_bytes())
     }
 
-    /// The authority's certificate in PEM.
+    /// Returns the CA certificate in PEM.
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Issues a certificate for a new key and writes both, in PEM.
+    /// Generates a key, issues a certificate for it, and writes both as PEM.
     pub fn issue(&self, subject: &Subject, chain: &Path, key: &Path) -> Result<(), LabError> {
         self.issue_until(subject, None, chain, key)
     }
 
-    /// The same for a client of TLS that cannot be a server, and so no key server either.
+    /// Issues and writes a certificate that is valid only for TLS client authentication, so its
+    /// holder cannot impersonate a key server.
     pub(super) fn issue_for_client(
         &self,
         subject: &Subject,
@@ -99,7 +101,8 @@ impl Authority {
         )
     }
 
-    /// Issues `NAME.pem` and `NAME.key` in a node's directory, and puts its own certificate beside them as `NAME-ca.pem`.
+    /// Issues `NAME.pem` and `NAME.key` in a node's directory, and writes the CA certificate there
+    /// as `NAME-ca.pem`.
     pub(super) fn equip(
         &self,
         subject: &Subject,
@@ -111,7 +114,8 @@ impl Authority {
         write_private(&file("-ca.pem"), self.certificate.as_bytes())
     }
 
-    /// The same for a certificate whose last day (year, month, day) is named: it may be over already.
+    /// Issues and writes a certificate that expires on `not_after` (year, month, day), which may be
+    /// in the past.
     pub fn issue_until(
         &self,
         subject: &Subject,
@@ -122,7 +126,7 @@ impl Authority {
         write(self.sign(subject, last_day, SERVER_AND_CLIENT)?, chain, key)
     }
 
-    /// Issues a certificate for a new key, and writes neither.
+    /// Generates a key and issues a certificate for it, without writing any files.
     pub fn issue_in_memory(&self, subject: &Subject) -> Result<(Certificate, KeyPair), LabError> {
         self.sign(subject, None, SERVER_AND_CLIENT)
     }

@@ -1,11 +1,11 @@
-//! A flow of a resource as rules of a policy.
+//! Converts a GroupMember's flows to policy rules.
 
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::IpNet;
 use operator_core::flow::{ports, protocol_number};
 
-/// The flow, there and back, as rules that leave it unencrypted.
+/// Returns Deny rules that leave both directions of `flow` unencrypted.
 pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
     let any = ["0.0.0.0/0", "::/0"].map(|text| text.parse::<IpNet>().expect("well-formed"));
     let networks = |network: &Option<crds::v1alpha1::Cidr>| -> Vec<IpNet> {

@@ -1,4 +1,4 @@
-//! Files of one key server.
+//! Generates a key server's credentials and configuration.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -17,15 +17,16 @@ use crate::error::LabError;
 use crate::plan::{ClusterPlan, KeyServerPlan};
 use crate::state::write_private;
 
-/// TCP port of the cooperative protocol.
+/// TCP port for Raft traffic between key servers.
 pub(super) const COOPERATIVE_PORT: u16 = 9443;
 /// TCP port of the admin API.
 pub(super) const ADMIN_PORT: u16 = 9444;
-/// Where metrics are served.
+/// Listen address of the metrics endpoint.
 const METRICS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9445);
 
 impl Provisioner<'_> {
-    /// Writes everything a key server needs into its directory; returns its configuration file.
+    /// Writes a key server's credentials and configuration. Returns the path of the configuration
+    /// file.
     pub(super) fn key_server(
         &self,
         cluster: usize,
@@ -104,7 +105,8 @@ impl Provisioner<'_> {
             .map(|(identity, key)| json!({ "identity": identity.pattern(), "key": key }))
             .collect();
         if !pre_shared.is_empty() {
-            // Who is added later has no key of its own yet.
+            // Add a wildcard entry for members that are added later and therefore have no
+            // individual key.
             let later = format!("*.{MEMBER_DOMAIN}");
             pre_shared.push(json!({
                 "identity": { "type": "FQDN", "value": later },

@@ -1,4 +1,4 @@
-//! Files of one member.
+//! Generates a member's credentials and configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use crate::error::LabError;
 use crate::plan::MemberPlan;
 use crate::state::write_private;
 
-/// UDP port of registration at a key server.
+/// UDP port on which key servers accept registrations.
 pub(super) const REGISTRATION_PORT: u16 = 848;
 /// File name of the control socket.
 pub(super) const CONTROL_SOCKET: &str = "control.sock";
 
 impl Provisioner<'_> {
-    /// Writes everything a member needs into its directory; returns its configuration file.
+    /// Writes a member's credentials and configuration. Returns the path of the configuration file.
     pub(super) fn member(&self, node: &MemberPlan) -> Result<PathBuf, LabError> {
         let directory = self.node_directory(&node.name)?;
         if super::uses(self.plan, node, AuthenticationMode::Certificate) {
@@ -30,7 +30,7 @@ impl Provisioner<'_> {
         super::write_configuration(&directory, &self.member_configuration(node)?)
     }
 
-    /// The configuration of a member, whose files lie in its directory.
+    /// Builds a member's configuration. Its paths refer to the member's directory.
     pub(crate) fn member_configuration(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
         let directory = self.lab.directory().join(&node.name);
         let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());
@@ -100,7 +100,7 @@ impl Provisioner<'_> {
         member_configuration::group_config(&plan.resource, spec, local).map_err(LabError::from)
     }
 
-    /// Addresses of the group's other members.
+    /// Returns the addresses of the group's other members.
     fn others_of(&self, member: &str, group: usize) -> Vec<IpAddr> {
         let members = self.plan.members.iter();
         members
@@ -111,7 +111,7 @@ impl Provisioner<'_> {
     }
 }
 
-/// The control socket of the member with this directory.
+/// Returns the path of the control socket in a member's directory.
 pub(super) fn control_socket(directory: &Path) -> PathBuf {
     directory.join(CONTROL_SOCKET)
 }

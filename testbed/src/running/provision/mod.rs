@@ -1,6 +1,6 @@
-//! Secrets, certificates and configuration files of a lab's nodes.
+//! Generates the secrets, certificates and configuration files of a lab's nodes.
 //!
-//! Every file is mode 0600 in a directory of mode 0700 below the lab's own.
+//! Files have mode 0600 and are stored in mode 0700 subdirectories of the lab's directory.
 
 pub mod certificates;
 mod flow;
@@ -33,15 +33,17 @@ use super::state::{Group, Node, NodeRole, write_private};
 const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
 /// Domain of members' host names.
 const MEMBER_DOMAIN: &str = "member.getvpn";
-/// Common name of who may read and change nothing.
+/// Certificate common name of the read-only admin client.
 const READER: &str = "reader";
-/// Directory of what members need that are added later. No node has this name.
+/// Directory with the CAs and the PSK needed to add members to a running lab. The name cannot
+/// collide with a node's.
 const KEPT: &str = "kept";
 
-/// How a node names itself in IKE.
+/// The IKE identity of a node.
 struct Identity {
     host_name: String,
-    /// Its certificate's subject as RFC 4514 writes it, if it goes by that; the host name is in the certificate as well.
+    /// Certificate subject in RFC 4514 format, if the node uses it as its identity. The certificate
+    /// also contains the host name.
     subject: Option<String>,
 }
 
@@ -61,7 +63,7 @@ impl Identity {
         IdentityConfig { kind, value }
     }
 
-    /// The same in the words of a key server.
+    /// Converts the identity to the type used in key server configuration.
     fn pattern(&self) -> IdentityPattern {
         let (kind, value) = match &self.subject {
             None => (PatternKind::Fqdn, self.host_name.clone()),
@@ -70,17 +72,17 @@ impl Identity {
         IdentityPattern { kind, value }
     }
 
-    /// The identity as the key server's member list shows it.
+    /// Formats the identity as shown in the key server's member list.
     fn display(&self) -> String {
         let IdentityPattern { kind, value } = self.pattern();
         format!("{kind}:{value}")
     }
 }
 
-/// Names of the lab's authorities: for the administration of key servers, and for IKE.
+/// Common names of the lab's two CAs: one for the key servers' TLS endpoints and one for IKE.
 const AUTHORITIES: [&str; 2] = ["getvpn lab administration", "getvpn lab members"];
 
-/// Writes the files of one lab.
+/// Generator of the credentials and configuration files of one lab.
 pub(super) struct Provisioner<'a> {
     lab: &'a LabName,
     plan: &'a Plan,
@@ -88,12 +90,12 @@ pub(super) struct Provisioner<'a> {
     ike: Authority,
     /// Hexadecimal pre-shared keys by member name.
     pre_shared_keys: BTreeMap<String, String>,
-    /// The one of members that are added later.
+    /// Pre-shared key for members that are added after the lab has started.
     later_key: String,
 }
 
 impl<'a> Provisioner<'a> {
-    /// Makes the lab's certificate authorities and pre-shared keys.
+    /// Generates the lab's CAs and pre-shared keys.
     pub(super) fn new(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
         let key = || hex::encode(runtime::entropy::bytes::<32>());
         let [tls, ike] = AUTHORITIES;
@@ -107,7 +109,7 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Takes what was made for a lab that is up, to add members to it.
+    /// Loads the CAs and the PSK of a running lab, so that members can be added.
     pub(super) fn reopen(lab: &'a LabName, plan: &'a Plan) -> Result<Self, LabError> {
         let [tls, ike, later] = Self::kept(lab);
         let later_key = std::fs::read_to_string(&later).map_err(LabError::file("read", &later))?;
@@ -122,13 +124,13 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Where the authorities and the key of later members are kept.
+    /// Returns the paths of the saved TLS CA, the IKE CA and the PSK for added members.
     fn kept(lab: &LabName) -> [PathBuf; 3] {
         let directory = lab.directory().join(KEPT);
         ["tls", "ike", "later.psk"].map(|name| directory.join(name))
     }
 
-    /// Writes all files; returns the nodes, key servers first, and the groups.
+    /// Writes the files of all nodes. Returns the nodes (key servers first) and the groups.
     pub(super) fn write(&self, programs: &Programs) -> Result<(Vec<Node>, Vec<Group>), LabError> {
         self.administrator()?;
         self.node_directory(KEPT)?;
@@ -162,7 +164,7 @@ impl<'a> Provisioner<'a> {
         Ok((nodes, self.groups()))
     }
 
-    /// Writes the files of one member.
+    /// Writes a member's files and returns its node record.
     pub(super) fn member_node(
         &self,
         planned: &MemberPlan,
@@ -184,7 +186,7 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// What a member leaves unencrypted by its own list, as rules.
+    /// Returns a member's local bypass flows as Deny rules.
     pub(super) fn bypass(&self, member: &MemberPlan) -> Vec<Rule> {
         let memberships = member.memberships.iter();
         let flows = memberships.flat_map(|(group, resource)| {
@@ -254,8 +256,8 @@ impl<'a> Provisioner<'a> {
         self.ike.equip(&subject, &directory, "ike")
     }
 
-    /// Key servers name themselves by host name whatever their members do: a member trusts a name that the certificate
-    /// holds as well.
+    /// Returns a key server's IKE identity. It is always an FQDN, because members accept only a
+    /// host name that is also in the certificate.
     fn key_server_identity(name: &str) -> Identity {
         Identity::new(name, KEY_SERVER_DOMAIN, false)
     }
@@ -274,7 +276,8 @@ impl<'a> Provisioner<'a> {
         })
     }
 
-    /// Identities and pre-shared keys of the members that this set of key servers serves.
+    /// Iterates over the identities and pre-shared keys of the members that a key server cluster
+    /// serves.
     fn pre_shared_keys_of(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
         self.plan.members.iter().filter_map(move |member| {
             let key = self.pre_shared_keys.get(&member.name)?;
@@ -321,7 +324,7 @@ fn write_yaml(path: &Path, value: &impl Serialize) -> Result<(), LabError> {
     write_private(path, yaml(path, value)?.as_bytes())
 }
 
-/// The text of the file at `path` that says this.
+/// Serializes `value` as YAML. `path` is used only in error messages.
 pub(super) fn yaml(path: &Path, value: &impl Serialize) -> Result<String, LabError> {
     serde_saphyr::to_string(value).map_err(|error| LabError::Provision {
         what: path.display().to_string(),

@@ -1,4 +1,5 @@
-//! What a member lets pass unencrypted for key servers and for others who register with them.
+//! Plaintext flows that a gateway member forwards for key servers and for other members'
+//! registrations.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
 use operator_core::member::{Surroundings, presets};
@@ -10,8 +11,8 @@ use crate::plan::MemberPlan;
 use crate::site;
 
 impl Provisioner<'_> {
-    /// Flows of one membership that are nobody's to write down: the presets of its GroupMember, and what key servers behind
-    /// this member say to each other and to the lab.
+    /// Returns the implicit bypass flows of a membership: the GroupMember's presets, and the Raft
+    /// and admin traffic of key servers behind this member.
     pub(super) fn transit(
         &self,
         member: &MemberPlan,

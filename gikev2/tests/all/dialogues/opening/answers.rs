@@ -1,4 +1,5 @@
-//! What a member makes of answers: another method, refusals, forgeries, cookies without end, and silence.
+//! Tests of how a member handles IKE_SA_INIT responses: INVALID_KE_PAYLOAD, errors, forgeries,
+//! repeated cookies and timeouts.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use gikev2::wire::{ExchangeType, Flags, Header, Message, Notify, NotifyType, Pay
 use super::{clear_notify, openings};
 use crate::support::{Pair, member_config, server_config};
 
-/// The header of an answer to the first request.
+/// Builds the header of a response to the member's first request.
 fn header_of_answer(pair: &Pair) -> Header {
     let request = Message::parse(&pair.wire[0].payload).expect("a message");
     Header {
@@ -81,7 +82,8 @@ fn a_forged_refusal_does_not_end_the_attempt_when_the_real_answer_comes() {
 fn an_answer_that_was_not_offered_is_ignored_and_the_real_one_believed() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.collect();
-    // The key server's answer, read off the wire and changed: no key wrap, or a doubled transform.
+    // Capture the key server's response and modify it, for example by removing the key wrap
+    // transform or duplicating a transform.
     pair.run_for(Duration::from_millis(6));
     let genuine = pair
         .wire

@@ -1,4 +1,4 @@
-//! First requests that are unusual, wrong or cut short.
+//! Tests of unusual, malformed and truncated IKE_SA_INIT requests.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ fn an_unknown_critical_payload_is_named_and_an_uncritical_one_is_skipped() {
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     for (critical, expected) in [(0x80, Some(vec![200])), (0x00, None)] {
         let mut pair = Pair::new(member_config(), server_config());
-        // A payload of type 200 in front of everything.
+        // Insert a payload of unknown type 200 at the start of the chain.
         let mut altered = request.clone();
         altered.splice(28..28, [request[16], critical, 0, 4]);
         altered[16] = 200;

@@ -1,4 +1,5 @@
-//! What an address that has proven nothing can make a key server do: cookies, limits, and short answers.
+//! Tests of the key server's DoS protection against unverified source addresses: cookies, limits
+//! and response sizes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -126,7 +127,8 @@ fn a_repeated_opening_gets_the_identical_answer_and_no_second_ike_sa() {
     let source = SocketAddr::from(([203, 0, 113, 5], 848));
     pair.inject_to_server(source, &request);
     for _ in 0..3 {
-        // Of a burst one is answered: no honest peer repeats that fast.
+        // Only one request per burst gets a response, because no legitimate peer retransmits this
+        // fast.
         for _ in 0..5 {
             pair.inject_to_server(source, &request);
         }

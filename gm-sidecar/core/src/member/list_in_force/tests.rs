@@ -1,4 +1,4 @@
-//! One list taking over from another, looked at rule by rule.
+//! Rule-level tests of access list transitions.
 
 use super::*;
 use crate::spd::AddressRange;
@@ -24,7 +24,7 @@ fn deny(network: &str) -> Rule {
     }
 }
 
-/// What the kernel is to do, in the order of the list: flow, sent encrypted, clear refused.
+/// Returns each plan entry as (source network, encrypts outbound, rejects inbound plaintext).
 fn plan(list: &ListInForce) -> Vec<(String, bool, bool)> {
     list.plan(7, true, true)
         .map(|entry| {
@@ -41,7 +41,7 @@ fn line(network: &str, outbound: bool, inbound: bool) -> (String, bool, bool) {
     (network.to_owned(), outbound, inbound)
 }
 
-/// A list in force that `next` takes over from after the delay, with keys of all associations in use.
+/// Returns a list that switches from `before` to `next` after `DELAY`. All SAs have active keys.
 fn changing(before: &[Rule], next: &[Rule], now: Instant) -> ListInForce {
     let mut list = ListInForce::default();
     list.settle(before, now, |_, _| Some(now));

@@ -1,4 +1,4 @@
-//! Attempts to register: when one begins, which key server is asked and for what, and who is next when it was in vain.
+//! Registration attempts: scheduling, request parameters and key server failover.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -16,26 +16,26 @@ use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 use crate::member::settings::Protocol;
 
-/// How patiently a key server is asked in the first round: about 1.2 s, so that a dead one costs a
-/// starting member little. Later rounds are more patient, since a key server may only be slow.
+/// Retransmission policy for the first round. It gives up after about 1.2 s, so that a dead key
+/// server barely delays startup. Later rounds wait longer, in case a key server is merely slow.
 const PATIENCE: RetransmissionPolicy = RetransmissionPolicy {
     initial: Duration::from_millis(250),
     maximum: Duration::from_secs(4),
     repetitions: 2,
 };
 
-/// Repetitions that each round in vain adds, and the most.
+/// Number of retransmissions added after each failed round.
 const MORE_PATIENCE: u32 = 2;
 const MOST_REPETITIONS: u32 = 8;
 
 impl Membership {
-    /// The key server to which our local address is wanted; answer with
-    /// [`Membership::handle_connect`] or [`Membership::handle_unreachable`].
+    /// Returns the key server for which the membership needs a local address. The caller responds
+    /// with [`Membership::handle_connect`] or [`Membership::handle_unreachable`].
     pub fn poll_connect(&self) -> Option<SocketAddr> {
         self.wanted
     }
 
-    /// Begins an attempt: `local` is our address and port towards the key server `remote`.
+    /// Starts a registration from the address `local` with the key server at `remote`.
     pub fn handle_connect(
         &mut self,
         now: Instant,
@@ -79,7 +79,8 @@ impl Membership {
         self.handle_session(now, entropy);
     }
 
-    /// The key server `remote` cannot be reached at all, for example for want of a route.
+    /// Fails the attempt because the key server `remote` is unreachable, for example because there
+    /// is no route.
     pub fn handle_unreachable(
         &mut self,
         now: Instant,
@@ -94,7 +95,8 @@ impl Membership {
         }
     }
 
-    /// Starts registering: over the IKE SA that is up, or with the preferred key server.
+    /// Starts a registration attempt. Reuses an established IKE SA if possible, and otherwise
+    /// connects to the preferred key server.
     pub(super) fn start_attempt(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some((_, reason)) = self.next_attempt.take() else {
             return;
@@ -130,7 +132,7 @@ impl Membership {
         });
     }
 
-    /// How far the rekeys have come; `None` without a Rekey SA.
+    /// Returns the current position in the rekey sequence, or `None` without a Rekey SA.
     pub(super) fn rekey_position(&self) -> Option<Position> {
         self.receiver.as_ref().and_then(Receiver::position)
     }
@@ -143,8 +145,8 @@ impl Membership {
         RegistrationParameters {
             group: self.group_identification(),
             capabilities: capabilities::proposals(),
-            // Also a member that only receives asks: without the number of Sender-ID bits it could
-            // not tell senders apart.
+            // Receive-only members request Sender-IDs too, because they need the Sender-ID width to
+            // distinguish senders.
             sender_ids: Some(self.settings.queues.count().into()),
             acknowledges: true,
             used_traffic_keys: self
@@ -181,7 +183,8 @@ impl Membership {
         }
     }
 
-    /// Goes on with the next key server, or waits when all were tried.
+    /// Records a failed attempt and moves to the next key server. Backs off once all key servers
+    /// have been tried.
     pub(super) fn fail_attempt(
         &mut self,
         now: Instant,
@@ -202,7 +205,8 @@ impl Membership {
         }
     }
 
-    /// What the group asks for cannot be done here, whichever key server is asked: tries again much later.
+    /// Records that this member cannot enforce the group's policy. Retries only after a long delay,
+    /// because every key server would send the same policy.
     pub(super) fn give_up_for_now(&mut self, now: Instant, key_server: SocketAddr, cause: String) {
         self.events.push_back(MemberEventKind::PolicyUnusable {
             cause: cause.clone(),
@@ -211,7 +215,7 @@ impl Membership {
         self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
     }
 
-    /// Registers for a reason that all members have at once: not all at the same time.
+    /// Schedules a registration after a random delay, for triggers that affect all members at once.
     pub(super) fn register_soon(
         &mut self,
         now: Instant,
@@ -222,13 +226,13 @@ impl Membership {
         self.request_registration(now, reason, delay);
     }
 
-    /// Begins the next attempt after `wait`.
+    /// Schedules the next attempt to start after `wait`.
     pub(super) fn wait_before_retry(&mut self, now: Instant, wait: Duration) {
         self.next_attempt = Some((now + wait, RegistrationReason::Retry));
         self.events.push_back(MemberEventKind::Waiting { wait });
     }
 
-    /// Counts a failure and tells of it.
+    /// Records a failed attempt in the statistics and emits an event.
     pub(super) fn note_failure(
         &mut self,
         key_server: SocketAddr,

@@ -1,7 +1,8 @@
-//! GDOI (RFC 6407): what its registrations and rekeys say, handed to the membership as if G-IKEv2 had said it.
+//! Adapts GDOI (RFC 6407) registrations and rekeys to the G-IKEv2 types that the membership uses.
 //!
-//! Each registration has a phase 1 of its own: key servers forget the last one without a word. After a success it is left to the
-//! key server to delete it, as the reference implementation does, and the membership does not depend on it.
+//! Each registration uses a new phase 1 SA, because key servers silently discard the previous SA.
+//! After a successful registration, deleting the SA is left to the key server, as in the reference
+//! implementation. The membership does not depend on the SA.
 
 mod terms;
 
@@ -28,12 +29,13 @@ use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::settings::GdoiNames;
 
 impl Membership {
-    /// `None` with a certificate that is of no use for GDOI.
+    /// Returns the GDOI initiator configuration, or `None` if the certificate cannot be used with
+    /// GDOI.
     pub(super) fn gdoi_config(&self, names: &GdoiNames) -> Option<Config> {
         let (settings, group) = (&self.settings, names.group.clone());
         let mut config = match &settings.credentials {
             Credentials::PreSharedKey(key) => Config::new(key.duplicate(), group),
-            // The time comes with each datagram.
+            // Pass 0 as the Unix time, because the current time is supplied with each datagram.
             Credentials::Certificate(_) => {
                 Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
             }
@@ -99,7 +101,7 @@ impl Membership {
         }
     }
 
-    /// Asks for the keys of a policy that can be followed.
+    /// Accepts a supported policy and requests its keys.
     fn accept_offer(&mut self, now: Instant, policy: &GroupPolicy, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session
             && let Initiator::Gdoi(initiator) = &mut session.initiator
@@ -109,7 +111,7 @@ impl Membership {
         }
     }
 
-    /// Tells the key server that it need not wait for us.
+    /// Deletes the phase 1 SA, so that the key server stops waiting for this member.
     fn end_phase1(&mut self, entropy: &mut dyn Entropy) {
         if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
             initiator.close(entropy);
@@ -146,7 +148,7 @@ impl Membership {
         }
     }
 
-    /// Takes in a GROUPKEY-PUSH; answers its acknowledgement, if the key server wants one.
+    /// Handles a GROUPKEY-PUSH. Returns the acknowledgement if the key server requested it.
     pub(super) fn handle_push(
         &mut self,
         now: Instant,
@@ -178,7 +180,7 @@ impl Membership {
         }
     }
 
-    /// Puts in force what can be followed of a PUSH, and holds back the traffic of the rest.
+    /// Applies the supported parts of a GROUPKEY-PUSH and blocks the traffic of unsupported TEKs.
     fn apply_push(&mut self, now: Instant, push: Accepted, entropy: &mut dyn Entropy) {
         let keys = push.keys.teks.into_iter();
         let data: Vec<_> = keys.map(|key| (key.spi, key.encryption)).collect();
@@ -189,13 +191,14 @@ impl Membership {
             let lacking = |spi| lacks.iter().any(|lack| lack.spi == Spi(spi));
             let refused = policy.teks.extract_if(.., |tek| lacking(tek.spi.0));
             unprotected.extend(refused.map(|tek| Traffic::from(&tek)));
-            // A policy may be repeated without its key.
+            // Skip known TEKs whose policy was resent without a key.
             let keyed = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| keyed(tek.spi) || !self.knew(Spi(tek.spi.0)));
             self.as_change(now, terms::gsa(&policy, None), entropy)
         });
-        // A reset deletes all TEKs because a router might use them with its next Sender-ID. This member keeps them apart.
+        // A reset deletes all TEKs because a router might use them with its next Sender-ID. This
+        // member tracks Sender-IDs per key, so it can keep the TEKs.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
             self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
@@ -218,7 +221,8 @@ impl Membership {
         }
     }
 
-    /// A PUSH says only what changes, and its direction is that of its own TEKs.
+    /// Completes the policy of a GROUPKEY-PUSH from the current policy. A push carries only
+    /// changes, and its direction applies only to its own TEKs.
     fn as_change(
         &mut self,
         now: Instant,
@@ -234,7 +238,8 @@ impl Membership {
         let stated = &mut group_wide.deactivation_delay_seconds;
         *stated = stated.or(deactivation.and_then(seconds));
         if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
-            // It may not hold for other flows, which would then leave unencrypted. A registration names them all.
+            // Receive-only may not apply to the group's other flows, which would then leave
+            // unencrypted. Re-register to get the policy for all flows.
             group_wide.direction = None;
             self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
         }
@@ -246,7 +251,8 @@ fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = Traffic> {
     policy.teks.iter().map(Traffic::from)
 }
 
-/// Key servers meet most failures with silence, so the message that stayed unanswered must tell.
+/// Classifies a GDOI failure. Key servers usually fail silently, so the cause is inferred from
+/// which message timed out.
 fn kind(error: &InitiatorError) -> FailureKind {
     if let InitiatorError::KeyServerProof(_) = error {
         return FailureKind::AuthenticationFailed;

@@ -1,5 +1,4 @@
-//! The machine goes on from a copy of itself: a virtual machine that was returned to a snapshot with its memory, or one of
-//! two that were made of it.
+//! Recovery after a virtual machine was cloned or restored from a memory snapshot.
 
 use std::time::Instant;
 
@@ -7,9 +6,10 @@ use super::Membership;
 use crate::member::event::RegistrationReason;
 
 impl Membership {
-    /// Nothing that was negotiated or granted before is used any more, for all of it may have been used since the copy was
-    /// made: traffic keys with their counters, the IKE SA, the Rekey SA. Policy stays, so that without keys the group's
-    /// traffic is dropped until the registration that begins now.
+    /// Discards the traffic keys, the IKE SA and the Rekey SA, and re-registers immediately.
+    ///
+    /// Their counters may already have been used since the snapshot was taken. The policy is kept,
+    /// so the group's traffic is dropped until new keys arrive.
     pub(in crate::member) fn handle_clone(&mut self, now: Instant) {
         self.keys.clear();
         self.receiver = None;
@@ -20,8 +20,8 @@ impl Membership {
         self.start_over(now, RegistrationReason::Cloned);
     }
 
-    /// Another registration makes a copy differ from what it is a copy of. Most machines that stand still are none: what is
-    /// held is used until then.
+    /// Re-registers after a suspension, so that a possible clone gets its own Sender-IDs. The
+    /// current keys stay in use meanwhile, because most suspended hosts are not clones.
     pub(in crate::member) fn handle_standstill(&mut self, now: Instant) {
         if self.registered.is_some() {
             self.start_over(now, RegistrationReason::StoodStill);

@@ -1,4 +1,4 @@
-//! What changes for the flows of a group when a message states its policy.
+//! Applies the access list changes from a registration or rekey.
 
 use std::time::Instant;
 
@@ -9,14 +9,16 @@ use crate::member::policy::replaced_associations;
 use crate::spd::Rule;
 
 impl Membership {
-    /// Lets keys and flows go on until the policy's access list takes over from `before`, not earlier than `at`.
-    /// `false` when it is the same list.
+    /// Starts the transition from the access list `before` to the policy's list, with the
+    /// switchover no earlier than `at`. Returns `false` if the list is unchanged.
     pub(super) fn follow_list(&mut self, at: Instant, before: &[Rule]) -> bool {
         if before == self.policy.rules {
             return false;
         }
         if !self.policy.listed {
-            // Each SA protects what its own selectors name, and that never goes unencrypted for want of a key in use.
+            // Without an explicit access list, the SAs' selectors define the protected traffic.
+            // Switch immediately, so that this traffic is not sent as plaintext while its key is
+            // inactive.
             if self.registered.is_some() {
                 self.list.take_over_at_once(at);
             }
@@ -24,15 +26,16 @@ impl Membership {
         }
         let replaced = replaced_associations(before, &self.policy.rules);
         self.keys.renumber(&replaced);
-        // The first list of a group is in force at once: nothing may go unencrypted because its key is not in use yet.
+        // A group's first list applies immediately, so that no traffic is sent as plaintext while
+        // its key is inactive.
         if self.registered.is_some() {
             self.list.take_over(at, &replaced);
         }
         true
     }
 
-    /// A key server wants flows protected in a way that cannot be done here: they are held back until it can. So they are
-    /// before the first registration, where other traffic may flow.
+    /// Blocks the flows of a policy that this member had to reject, until a usable policy arrives.
+    /// This also applies before the first registration, when other traffic may be allowed.
     pub(super) fn hold_back(&mut self, now: Instant, refused: Option<&GroupSecurityAssociation>) {
         let Some(refused) = refused else {
             return;

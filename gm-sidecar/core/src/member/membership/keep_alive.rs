@@ -1,7 +1,6 @@
-//! Keeps the way through an address translator open (RFC 3948 §4), so that unicast rekeys find us
-//! also when we have sent nothing for long.
+//! NAT keepalives (RFC 3948 §4), so that unicast rekeys still reach an idle member behind NAT.
 //!
-//! The next rekey may come from any key server of the group, so every one of them gets a packet.
+//! Keepalives go to every key server of the group, because any of them may send the next rekey.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,24 +10,24 @@ use gikev2::{Entropy, Transmit};
 
 use super::Membership;
 
-/// Between two packets; translators forget after 30 s at the earliest (RFC 3948 §4, RFC 4787 §4.3).
+/// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// Between two questions whether a key server still has our IKE SA; longer than it keeps one that nobody needs.
+/// Interval between IKE SA liveness checks. It is longer than the time for which a key server keeps
+/// an unneeded IKE SA.
 pub(super) const LIVENESS: Duration = Duration::from_secs(20);
 
-/// The whole payload.
 const PAYLOAD: [u8; 1] = [0xff];
 
-/// Our side of a way through a translator.
+/// Source address and timer for NAT keepalives.
 pub(super) struct KeepAlive {
     local: SocketAddr,
     pub(super) due: Instant,
 }
 
 impl Membership {
-    /// Takes note of the addresses of the IKE SA that registered us: on port 4500 there is a
-    /// translator in between, or we are told to behave as if there were, be it by a key server's port.
+    /// Enables NAT keepalives if the registration used local port 4500. That is the case if NAT was
+    /// detected, or if the settings or the key server's port force NAT traversal.
     pub(super) fn note_path(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then(|| KeepAlive {
             local,
@@ -36,13 +35,14 @@ impl Membership {
         });
     }
 
-    /// Asks whether the key server still has the IKE SA, where that is all that holds us in the group.
+    /// Sends an IKE SA liveness check if it is due. Only used without a Rekey SA, when the
+    /// membership depends on the IKE SA.
     pub(super) fn probe_key_server(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some(session) = &mut self.session
             && session.probe.is_some_and(|due| due <= now)
         {
             session.probe = Some(now + LIVENESS);
-            // While another request is on its way, its answer tells as much.
+            // If another request is in flight, its response serves as the liveness check.
             if let Some(ike_sa) = session.ike_sa() {
                 ike_sa.probe(now, entropy);
             }
@@ -50,7 +50,7 @@ impl Membership {
         }
     }
 
-    /// Sends what is due at `now`.
+    /// Sends NAT keepalives to all key servers if they are due.
     pub(super) fn keep_path_open(&mut self, now: Instant) {
         let Some(keep_alive) = &mut self.keep_alive else {
             return;

@@ -1,5 +1,5 @@
-//! What makes a registered member register again: ends of keys, of volumes and of Sender-IDs, and packets that tell of a
-//! rekey that was missed.
+//! Triggers for re-registration: key expiry, volume limits, IV exhaustion, and packets that
+//! indicate a missed rekey.
 
 use std::time::{Duration, Instant};
 
@@ -11,22 +11,23 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::traffic_keys::Sealed;
 
 impl Membership {
-    /// Takes note that ESP packets with an SPI of no SA arrive for addresses of this group.
+    /// Handles ESP packets with an unknown SPI for this group's addresses.
     ///
-    /// They are not authentic, so registrations they cause are rare, and rarer while they bring
-    /// nothing.
+    /// Such packets are unauthenticated, so the registrations they trigger are rate-limited with
+    /// exponential backoff.
     pub fn handle_unknown_spi(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.register_when_due(now, RegistrationReason::UnknownSpi, entropy);
     }
 
-    /// Takes note that most packets of the group are refused for their pseudotime.
+    /// Re-registers because most of the group's packets fall outside the pseudotime window.
     pub(in crate::member) fn handle_time_skew(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.pseudotime.get().is_some() && self.keys.uses_time() {
             self.register_when_due(now, RegistrationReason::TimeSkew, entropy);
         }
     }
 
-    /// Registers again for a reason that others can cause: not soon after the last time, and ever less often.
+    /// Schedules a registration for a trigger that remote hosts control. Enforces a minimum
+    /// interval that doubles each time.
     fn register_when_due(
         &mut self,
         now: Instant,
@@ -49,8 +50,10 @@ impl Membership {
         self.register_soon(now, reason, entropy);
     }
 
-    /// Takes note that a Sender-ID of ours has few IVs left under the keys of `scarce`: goes on with the next one we were
-    /// granted, or registers for another. That helps only keys that go with the last registration.
+    /// Handles a Sender-ID that is running out of IVs for the SAs in `exhausted`.
+    ///
+    /// Switches to the next granted Sender-ID, or re-registers for a new Sender-ID. Does nothing
+    /// unless one of the SAs uses the Sender-IDs of the latest registration.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, scarce: &[Spi]) {
         let helps = |spi: &Spi| self.keys.seals_with_last_grant(*spi);
         if !scarce.iter().any(helps) {
@@ -63,9 +66,10 @@ impl Membership {
         self.request_registration(now, RegistrationReason::SenderIdExhausted, Duration::ZERO);
     }
 
-    /// Takes in, about once a second, what was sealed with each SA of this process so far. A TEK of which nearly as much is
-    /// used as its policy allows is reported to a key server once, which then has the group change to the next one; if
-    /// that one is here already, this member goes ahead.
+    /// Checks the cumulative usage of each SA against its volume limit. Call about once per second.
+    ///
+    /// A TEK near its limit is reported once to a key server, which then rolls the group over to
+    /// the next TEK. If the next TEK is already staged, this member switches to it early.
     pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, Sealed)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {

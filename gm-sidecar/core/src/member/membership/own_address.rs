@@ -1,5 +1,5 @@
-//! Our own address towards the key server that admitted us. When a machine moves or its interface gets another address,
-//! unicast rekeys go on to the old one until we register again.
+//! Detects changes of the local address used to reach the key server. After such a change, unicast
+//! rekeys go to the old address until the member re-registers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -9,13 +9,13 @@ use gikev2::Entropy;
 use super::{Membership, Registered};
 use crate::member::event::RegistrationReason;
 
-/// How many looks in a row must find the same other address: while an interface is down for a moment, the way may lead
-/// through another one.
+/// Number of consecutive checks that must observe the same new address. This ignores temporary
+/// routes through another interface during a link flap.
 const LOOKS: u8 = 2;
 
 impl Registered {
-    /// Takes in what a look found. Answers once for each other address that it has become ours: an attempt to register that
-    /// fails is repeated anyway.
+    /// Records an observed local address and returns whether it confirms an address change. Returns
+    /// `true` only once per new address, because failed registrations are retried anyway.
     fn has_moved(&mut self, found: IpAddr) -> bool {
         if found == self.local.ip() {
             self.other_address = None;
@@ -31,21 +31,22 @@ impl Registered {
 }
 
 impl Membership {
-    /// The key server that admitted us, towards which our own address matters.
+    /// Returns the address of the key server that this member is registered with.
     pub fn admitted_by(&self) -> Option<SocketAddr> {
         let registered = self.registered.as_ref();
         registered.map(|registered| registered.key_server)
     }
 
-    /// Takes in, at every regular look at the network, from which address of ours that key server is reached. Without a
-    /// route there is nothing to take in.
+    /// Handles the local address from which the current key server is reached. Call on every
+    /// periodic network check that finds a route.
     pub fn handle_own_address(&mut self, now: Instant, found: IpAddr, entropy: &mut dyn Entropy) {
         if self.is_registering() {
             return;
         }
         let registered = self.registered.as_mut();
         if registered.is_some_and(|registered| registered.has_moved(found)) {
-            // It is tied to the old address, and would take the registration there.
+            // Drop the session, because it is bound to the old address and would register that
+            // address again.
             self.session = None;
             self.register_soon(now, RegistrationReason::AddressChanged, entropy);
         }

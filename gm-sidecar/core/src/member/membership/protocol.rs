@@ -1,5 +1,5 @@
-//! What a membership asks of its protocol, whichever that is: an exchange with a key server, what it grants, and the keys of
-//! rekeys.
+//! Common interface over G-IKEv2 and GDOI: the initiator, the registration result and the rekey
+//! receiver.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -9,7 +9,7 @@ use gikev2::{Entropy, Secret, Transmit};
 
 use crate::member::settings::proposal_name;
 
-/// The same words for both protocols.
+/// Evaluates the same expression for either protocol variant.
 macro_rules! either {
     ($value:expr, $it:ident => $then:expr) => {
         match $value {
@@ -19,13 +19,13 @@ macro_rules! either {
     };
 }
 
-/// Our end of a registration.
+/// The member's side of a registration exchange.
 pub(super) enum Initiator {
     GIkev2(Box<gikev2::initiator::Initiator>),
     Gdoi(Box<gdoi::initiator::Initiator>),
 }
 
-/// What an [`Initiator`] tells.
+/// An event from an [`Initiator`].
 pub(super) enum Event {
     GIkev2(gikev2::initiator::Event),
     Gdoi(gdoi::initiator::Event),
@@ -75,16 +75,16 @@ impl Initiator {
         either!(self, it => it.is_closed())
     }
 
-    /// Our address and port, which NAT traversal changes.
+    /// Returns the local address and port. NAT traversal may change the port.
     pub(super) fn local(&self) -> SocketAddr {
         either!(self, it => it.addresses().0)
     }
 }
 
-/// What a key server granted.
+/// The keys and policy received in a registration.
 pub(super) enum Registration {
     GIkev2(Box<gikev2::initiator::Registration>),
-    /// With its policy in the terms of G-IKEv2.
+    /// A GDOI registration, with its policy converted to a G-IKEv2 GSA.
     Gdoi(Box<gdoi::initiator::Registration>, GroupSecurityAssociation),
 }
 
@@ -96,7 +96,7 @@ impl Registration {
         }
     }
 
-    /// Keying material of a TEK.
+    /// Returns the keying material of the TEK with this SPI.
     pub(super) fn key(&self, spi: Spi) -> Option<&Secret> {
         match self {
             Self::GIkev2(it) => it.data.iter().find(|key| key.0 == spi).map(|key| &key.1),
@@ -121,7 +121,7 @@ impl Registration {
         }
     }
 
-    /// Who the key server proved to be.
+    /// Returns the key server's authenticated identity.
     pub(super) fn peer(&self) -> &Identification {
         match self {
             Self::GIkev2(it) => &it.peer,
@@ -136,8 +136,10 @@ impl Registration {
         }
     }
 
-    /// Hands its Rekey SA to `receiver`. That goes on with what it holds if it is of the same key servers, and they have not
-    /// gone back (`behind`). Nothing changes with an error.
+    /// Installs the registration's Rekey SA in `receiver`.
+    ///
+    /// The receiver keeps its existing state if the registration comes from the same key servers
+    /// and they have not rolled back (`behind`). On error, `receiver` is unchanged.
     pub(super) fn hand_over(
         &mut self,
         now: Instant,
@@ -149,8 +151,9 @@ impl Registration {
             (Self::GIkev2(it), Some(Receiver::GIkev2(known))) if goes_on => {
                 known.handle_registration(now, it).map_err(text)?;
             }
-            // Key servers with another KEK may not know of each other. Under the TEKs that the earlier ones still send, our
-            // new Sender-IDs would be those of other members.
+            // Keep the receiver only for a known KEK. Key servers with different KEKs may be
+            // independent, so the new Sender-IDs could collide with other members' IDs under TEKs
+            // pushed by the previous key servers.
             (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known))) if goes_on && known.knows(it) => {
                 known.handle_registration(now, it).map_err(text)?;
             }
@@ -177,7 +180,7 @@ pub(super) enum Receiver {
     Gdoi(Box<gdoi::push::receiver::Receiver>),
 }
 
-/// How far the rekeys have come.
+/// A position in the group's sequence of rekeys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
     GIkev2(gikev2::rekey::receiver::Position),
@@ -185,12 +188,14 @@ pub(super) enum Position {
 }
 
 impl Receiver {
-    /// Whether a rekey (without non-ESP marker) names one of them.
+    /// Returns whether a rekey message (without the non-ESP marker) belongs to one of these Rekey
+    /// SAs.
     pub(super) fn owns(&self, message: &[u8]) -> bool {
         self.speaks(message) && either!(self, it => it.owns(message))
     }
 
-    /// Whether a message is of this protocol: a group may send its rekeys in both to one multicast address.
+    /// Returns whether `message` uses this receiver's protocol. A group may send both G-IKEv2 and
+    /// GDOI rekeys to one multicast address.
     pub(super) fn speaks(&self, message: &[u8]) -> bool {
         matches!(self, Self::Gdoi(_)) == gdoi::wire::is_message(message)
     }
@@ -203,7 +208,7 @@ impl Receiver {
         either!(self, it => it.poll_timeout())
     }
 
-    /// When the newest one in force ends.
+    /// Returns the expiry time of the newest active Rekey SA.
     pub(super) fn expires(&self) -> Option<Instant> {
         match self {
             Self::GIkev2(it) => it.expires(),
@@ -218,7 +223,7 @@ impl Receiver {
         }
     }
 
-    /// Whether more arrived here than `registration` knows of.
+    /// Returns whether this receiver has accepted rekeys that are newer than `registration`.
     pub(super) fn is_ahead_of(&self, registration: &Registration) -> bool {
         match (self, registration) {
             (Self::GIkev2(it), Registration::GIkev2(registration)) => it.is_ahead_of(registration),

@@ -1,4 +1,4 @@
-//! New settings for a running membership: what changes at once, and what makes it register again.
+//! Applies new settings to a running membership and re-registers if necessary.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +10,18 @@ use crate::member::event::RegistrationReason;
 use crate::member::key_servers::KeyServerList;
 use crate::member::settings::GroupSettings;
 
-/// How long the keys of a group that was deleted are used while the one made in its place has none for us yet.
+/// Maximum time for which a deleted group's keys stay in use while the member waits for keys from
+/// the recreated group.
 const LAST_USE: Duration = Duration::from_secs(30);
 
 impl Membership {
-    /// Takes over `settings`, which are of the same group; whether the membership registers again because of them.
+    /// Applies new `settings` for the same group. Returns whether they trigger an immediate
+    /// re-registration.
     ///
-    /// Keys and policy stay in force. A registration is void when we go by another name or protocol, or when the key server that
-    /// made it is not one we would listen to now. Another certificate makes another registration soon. Other new credentials,
-    /// key servers and lists do not touch it: they are used from the next registration on, or at once.
+    /// Keys and policy stay active. The registration becomes invalid if the member's identity or
+    /// protocol changes, or if its key server is no longer trusted. A new certificate triggers a
+    /// re-registration after a random delay. Other changes to credentials, key servers and lists
+    /// keep the registration, and apply either immediately or at the next registration.
     pub(in crate::member) fn reconfigure(
         &mut self,
         now: Instant,
@@ -38,12 +41,12 @@ impl Membership {
             || proven_otherwise;
         let applies = old.bypass != settings.bypass || old.direction != settings.direction;
         if renamed {
-            // The key server may forget the old name now.
+            // Leave the group, so that the key server can remove the old identity.
             self.leave(now, entropy);
         }
         self.settings = settings;
         if opens_otherwise && !self.is_registering() {
-            // An IKE SA that is up keeps its protection and its ports.
+            // Drop the established IKE SA, which would keep its old algorithms and ports.
             self.session = None;
         }
         self.changed |= applies;
@@ -55,17 +58,22 @@ impl Membership {
             return true;
         }
         if proven_otherwise && certified {
-            // An IKE SA that is up, or being made, was proven by the other certificate.
+            // Drop any established or pending IKE SA, because it authenticates with the old
+            // certificate.
             self.session = None;
             self.wanted = None;
-            // The key server excludes us when that certificate ends. Many members may have new ones at once.
+            // Re-register, because the key server excludes the member when the old certificate
+            // expires. Add jitter, because many members may renew at once.
             self.register_soon(now, RegistrationReason::CertificateRenewed, entropy);
         }
         false
     }
 
-    /// The group was deleted and made again under its number. What it protects stays protected. Our keys are of the earlier
-    /// group, and may be why it was deleted: they end with the registration that begins now, or soon without one.
+    /// Handles the group being deleted and recreated with the same ID.
+    ///
+    /// The policy stays active and the member re-registers immediately. The old keys may be the
+    /// reason for the deletion, so they are removed when the registration succeeds, or after a
+    /// short grace period.
     pub fn begin_anew(&mut self, now: Instant) {
         self.made_anew = true;
         self.receiver = None;
@@ -75,18 +83,19 @@ impl Membership {
         self.start_over(now, RegistrationReason::Reconfigured);
     }
 
-    /// Whether the key server of the last registration is none we would listen to now.
+    /// Returns whether the current settings no longer trust the key server of the last
+    /// registration.
     fn is_distrusted(&self) -> bool {
         let registered = self.registered.as_ref();
         registered.is_some_and(|last| !self.settings.trusts(last.key_server, &last.identity))
     }
 
-    /// Whether a registration is tried, or waited for, that has not succeeded so far.
+    /// Returns whether the member has never registered or its last attempt failed.
     fn is_waiting_in_vain(&self) -> bool {
         self.statistics.last_failure.is_some() || self.registered.is_none()
     }
 
-    /// Registers at once, over a new IKE SA and with the preferred key server first.
+    /// Re-registers immediately over a new IKE SA, starting with the preferred key server.
     pub(super) fn start_over(&mut self, now: Instant, reason: RegistrationReason) {
         self.session = None;
         self.wanted = None;

@@ -1,4 +1,5 @@
-//! What a registration brings: it is checked completely before anything of it is installed.
+//! Validates and installs the result of a registration. Nothing is installed until all of it has
+//! been validated.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use crate::member::policy::GroupPolicy;
 use crate::member::traffic_keys::{Candidate, Delays, Senders, UnusablePolicy};
 
 impl Membership {
-    /// Puts a registration in force. Policy and keys stay as they are when it is outdated or cannot be used here.
+    /// Applies a completed registration. Keeps the current policy and keys if the registration is
+    /// outdated or unsupported.
     pub(super) fn handle_registered(
         &mut self,
         now: Instant,
@@ -37,10 +39,12 @@ impl Membership {
         let receiver = self.receiver.as_ref();
         let behind = rekey_sa && receiver.is_some_and(|it| it.is_ahead_of(&registration));
         let outdated = match &self.receiver {
-            // Without a rekey since we asked, it is the key servers that went back, to a backup: we follow them.
+            // If no rekey arrived during the attempt, older state means that the key servers were
+            // restored from a backup. Accept their state in that case.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.asked_at)
                 .then_some("a rekey has overtaken the key server's answer"),
-            // A key server that has lost the others gives keys and no Rekey SA, and does not know what changed since.
+            // A key server without a quorum provides TEKs but no Rekey SA, and its state may be
+            // stale.
             Some(_) if self.keys.outdate(&candidates) => {
                 Some("the key server has missed changes of the group")
             }
@@ -122,7 +126,8 @@ impl Membership {
         });
     }
 
-    /// What it brings, in a form that can be installed without failing.
+    /// Validates a registration and returns its policy and keys, ready to be installed without
+    /// further errors.
     fn check_registration(
         &self,
         now: Instant,
@@ -137,7 +142,8 @@ impl Membership {
             }
         }
         let delays = Delays {
-            // Without a stated delay the SAs of a registration are those in use.
+            // The SAs of a registration are active immediately unless they specify a delay or a
+            // reset is pending.
             activation: self
                 .reset_activation
                 .map_or(Duration::ZERO, |at| at.saturating_duration_since(now)),
@@ -152,8 +158,8 @@ impl Membership {
         Ok((policy, candidates))
     }
 
-    /// Tells the key server that its policy cannot be used here (RFC 9838 §2.3.2) and tries again
-    /// much later.
+    /// Notifies the key server that its policy is unsupported (RFC 9838 §2.3.2), and retries after
+    /// a long delay.
     fn refuse_policy(
         &mut self,
         now: Instant,

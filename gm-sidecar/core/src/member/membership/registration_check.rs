@@ -1,8 +1,10 @@
-//! Checks regularly that the key servers still know this member and that it has missed no rekey.
+//! Periodically checks that the key servers still have this member's registration and that it has
+//! missed no rekey.
 //!
-//! Key servers that lost their volumes, or were restored from snapshots, cannot contact a member that they do not know.
-//! Without this check it would use its keys until they expire, and an eviction would not affect it. Silence changes nothing:
-//! members keep their keys while no key server can be reached.
+//! Key servers that lost their volumes or were restored from snapshots cannot contact a member that
+//! they have no record of. Without this check, the member would use its keys until they expire,
+//! even after an eviction. A timeout has no effect: members keep their keys while no key server is
+//! reachable.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,29 +22,30 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An attacker on the path can forge the response that causes a registration. After this many without a rekey in between,
-/// each one doubles the interval.
+/// Number of check-triggered registrations without an intervening rekey before the check interval
+/// starts doubling. The backoff is needed because an on-path attacker can forge the response.
 const FREE_REGISTRATIONS: u32 = 3;
-/// The interval grows to 80 seconds at most.
+/// Maximum number of times the check interval doubles, which caps it at 80 seconds.
 const MAX_DOUBLINGS: u32 = 3;
 
-/// State of the checks of one membership.
+/// State of a membership's periodic registration check.
 #[derive(Debug, Default)]
 pub(super) struct RegistrationCheck {
     /// Time of the next request.
     pub(super) due: Option<Instant>,
-    /// Random number of the last request, until it has a response.
+    /// Nonce of the outstanding request.
     nonce: Option<u64>,
-    /// Index of the key server to try first, among the configured ones.
+    /// Index of the key server to try first.
     first: usize,
-    /// Key servers that did not respond in this round.
+    /// Number of key servers that did not respond in this round.
     silent: usize,
-    /// Registrations that checks have caused since the last rekey.
+    /// Number of registrations triggered by checks since the last rekey.
     registrations: u32,
 }
 
 impl RegistrationCheck {
-    /// Starts the next round after the interval, less a random part that keeps members apart.
+    /// Schedules the next round of checks. The interval is shortened by random jitter to spread out
+    /// the members' requests.
     pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let doublings = self.registrations.saturating_sub(FREE_REGISTRATIONS);
         let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_DOUBLINGS));
@@ -51,7 +54,7 @@ impl RegistrationCheck {
         self.silent = 0;
     }
 
-    /// Records an authentic rekey, which makes a check unnecessary for now.
+    /// Postpones the next check and resets the backoff after an authenticated rekey.
     pub(super) fn handle_rekey(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.registrations = 0;
         if self.due.is_some() {
@@ -61,7 +64,7 @@ impl RegistrationCheck {
 }
 
 impl Membership {
-    /// Sends the request that is due, if any.
+    /// Sends a registration check request if it is due.
     pub(super) fn check_registered(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let check = &mut self.registration_check;
         if check.due.take_if(|due| *due <= now).is_none() {
@@ -77,7 +80,8 @@ impl Membership {
             **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
         }));
         check.silent += usize::from(check.nonce.is_some());
-        // A member that is about to register learns the same from that.
+        // End the round if no key server responded, or if a scheduled registration makes the check
+        // redundant.
         if check.silent >= key_servers.len() || self.next_attempt.is_some() {
             return check.schedule(now, entropy);
         }

@@ -1,4 +1,4 @@
-//! Rekeys: what an authentic one changes, and what to do about the others.
+//! Applies authenticated rekeys and handles rejected rekeys.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -20,11 +20,11 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
 use crate::member::traffic_keys::{Candidate, Delays, UnusablePolicy};
 
-/// Within this time a new SA takes over from the ones that the same message deletes: the longest activation delay a
-/// group may have. One that begins later follows them on schedule.
+/// Maximum activation delay of a group. A new SA that activates within this time directly replaces
+/// the SAs that the same rekey deletes. A later SA is an ordinary scheduled successor.
 const LONGEST_TAKEOVER: Duration = Duration::from_secs(60);
 
-/// What an authentic, completely validated message changes, however it came.
+/// The contents of an authenticated and validated rekey, independent of protocol and transport.
 pub(super) struct Update {
     pub(super) message_id: u32,
     pub(super) gsa: Option<GroupSecurityAssociation>,
@@ -34,7 +34,7 @@ pub(super) struct Update {
 }
 
 impl Membership {
-    /// Whether the rekey in `datagram` names one of our Rekey SAs.
+    /// Returns whether the rekey in `datagram` belongs to one of this membership's Rekey SAs.
     pub fn owns_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
         match (&self.receiver, without_marker(local, remote, datagram)) {
             (Some(receiver), Some(message)) => receiver.owns(message),
@@ -42,10 +42,10 @@ impl Membership {
         }
     }
 
-    /// Takes in a datagram with a GSA_REKEY or GROUPKEY-PUSH that arrived at `local` from `remote`.
+    /// Handles a GSA_REKEY or GROUPKEY-PUSH datagram received at `local` from `remote`.
     ///
-    /// New SAs are accepted at once, used for sending from their activation on, and the ones they
-    /// replace stay until the deactivation delay is over (RFC 9838 §2.4.1.4).
+    /// New SAs are used for receiving immediately, and for sending from their activation time.
+    /// Replaced SAs are kept until the deactivation delay has passed (RFC 9838 §2.4.1.4).
     pub fn handle_rekey(
         &mut self,
         now: Instant,
@@ -69,7 +69,7 @@ impl Membership {
         }
     }
 
-    /// Answers the acknowledgement, if the key server wants one.
+    /// Handles a GSA_REKEY. Returns the acknowledgement if the key server requested it.
     fn handle_gsa_rekey(
         &mut self,
         now: Instant,
@@ -93,7 +93,8 @@ impl Membership {
                     new_rekey_sa: accepted.new_rekey.is_some(),
                     deletes: accepted.deletes,
                 };
-                // A reset may follow a suspension of the key servers, and it does not state their time.
+                // Query the pseudotime after a reset. The key servers may have been suspended, and
+                // a reset carries no timestamp.
                 let reset = update.message_id == RESET_MESSAGE_ID;
                 self.reset_received |= reset;
                 doubtful = pseudotime::is_doubtful(self.apply(now, update, entropy)) || reset;
@@ -118,8 +119,8 @@ impl Membership {
         acknowledgement
     }
 
-    /// Takes in new keys or deletions that the key server sent over the IKE SA (RFC 9838 §2.4.2). They take effect as
-    /// those of a GSA_REKEY do.
+    /// Handles an in-band rekey received over the IKE SA (RFC 9838 §2.4.2). Its keys and deletions
+    /// are applied as for a GSA_REKEY.
     pub(super) fn handle_inband(
         &mut self,
         now: Instant,
@@ -149,7 +150,7 @@ impl Membership {
         }
     }
 
-    /// Puts an authentic message in force. Answers how old it was, as far as we know.
+    /// Applies an authenticated rekey. Returns the estimated age of the message.
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -171,7 +172,8 @@ impl Membership {
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
             if self.follow_list(receipt + self.policy.activation_delay, &rules) {
-                // The list before goes on until then, and with it the SAs it names.
+                // The old access list stays active for the activation delay, so keep its SAs at
+                // least that long.
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
             self.note_rekey_group(gsa);
@@ -182,15 +184,16 @@ impl Membership {
             };
             for (association, data) in self.policy.associations(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
-                    // All our ciphers are counter-mode: with one, a sender that has no Sender-ID to send with must
-                    // leave the SA alone and register for one (RFC 9838 §2.4.1.4).
+                    // All supported ciphers use counter mode. A sender without a Sender-ID must
+                    // therefore skip the SA and re-register (RFC 9838 §2.4.1.4).
                     lacks_sender_id = true;
                     continue;
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
                 match Candidate::new(association, data, secret, receipt, delays, entropy) {
-                    // The key server's time was behind: this member went over to the next key before.
+                    // Skip a key that this member has already retired. The key server resent it
+                    // because its pseudotime was behind.
                     Ok(candidate) if self.keys.has_left(&candidate, now) => {}
                     Ok(candidate) if !self.keys.contradicts(&candidate) => {
                         let active = candidate.activate_at().saturating_duration_since(receipt);
@@ -206,8 +209,8 @@ impl Membership {
                 }
             }
         }
-        // An old SA must not go before every sender has changed to the first new one. Those staged behind it do not count:
-        // an old SA that was staged as well would come into use in between.
+        // Keep old SAs until all senders have switched to the earliest new SA. Waiting for later
+        // staged SAs would allow an old staged SA to become active in between.
         if let Some(active) = taken_over.filter(|active| *active <= LONGEST_TAKEOVER) {
             replaced_after = replaced_after.max(active);
         }
@@ -226,7 +229,8 @@ impl Membership {
         if accepted.deletes.excluded && accepted.deletes.all_data {
             self.handle_exclusion(now, entropy);
         } else if accepted.deletes.excluded {
-            // Everybody is to register again, and nobody's keys end by that: they go on until those of the new epoch are in use.
+            // A new epoch requires all members to re-register. Their current keys stay valid until
+            // the new epoch's keys are active.
             self.register_soon(now, RegistrationReason::NewEpoch, entropy);
         }
         self.settle(now);
@@ -281,7 +285,8 @@ impl Membership {
         }
     }
 
-    /// To stay in the group we must register again, not all at once (RFC 9838 §2.4.3).
+    /// Marks the member as excluded and re-registers after a random delay to rejoin the group
+    /// (RFC 9838 §2.4.3).
     fn handle_exclusion(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.events.push_back(MemberEventKind::Excluded);
         self.note_exclusion();

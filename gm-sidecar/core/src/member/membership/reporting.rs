@@ -1,4 +1,4 @@
-//! The state of a membership for those who ask.
+//! Status reporting for a membership.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use crate::member::GroupReport;
 use crate::member::event::FailureKind;
 
 impl Membership {
-    /// The state at `now`.
+    /// Returns the membership's status at `now`.
     pub fn status(&self, now: Instant) -> GroupReport {
         let until = |at: Instant| at.saturating_duration_since(now).as_secs_f64();
         let since = |at: Instant| now.saturating_duration_since(at).as_secs_f64();

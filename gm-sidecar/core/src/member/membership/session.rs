@@ -1,4 +1,4 @@
-//! The IKE SA with a key server: what arrives over it, and what it means for the membership when it ends.
+//! Handles the messages, events and teardown of the IKE SA with a key server.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -15,23 +15,26 @@ use super::protocol::{self, Registration};
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 
-/// An IKE SA, or phase 1 of GDOI, and its key server.
+/// An IKE SA or GDOI phase 1 SA with a key server.
 pub(super) struct Session {
     pub(super) initiator: protocol::Initiator,
     pub(super) key_server: SocketAddr,
     pub(super) local: SocketAddr,
-    /// Whether an answer to a registration is awaited.
+    /// Whether a registration response is pending.
     pub(super) registering: bool,
-    /// Whether the registration runs over the IKE SA of an earlier one.
+    /// Whether the registration reuses the IKE SA of an earlier registration.
     pub(super) reused: bool,
-    /// When to ask whether the key server still has the IKE SA, if it is all that holds us in the group.
+    /// Time of the next liveness check. Only set without a Rekey SA, when the membership depends on
+    /// the IKE SA.
     pub(super) probe: Option<Instant>,
-    /// What the policy wants protected whose keys are awaited: GDOI brings them apart.
+    /// Traffic selectors of an accepted GDOI policy whose keys are still pending. GDOI sends policy
+    /// and keys in separate messages.
     pub(super) offered: Vec<Traffic>,
 }
 
 impl Session {
-    /// For what only G-IKEv2 has: registering again, leaving, asking whether the key server is there.
+    /// Returns the G-IKEv2 initiator, or `None` for GDOI. Only G-IKEv2 supports re-registering,
+    /// leaving and liveness checks over an existing SA.
     pub(super) fn ike_sa(&mut self) -> Option<&mut Initiator> {
         match &mut self.initiator {
             protocol::Initiator::GIkev2(initiator) => Some(initiator),
@@ -41,8 +44,8 @@ impl Session {
 }
 
 impl Membership {
-    /// Takes in a datagram that is not a rekey. `local` is where it arrived; `unix_time` in
-    /// seconds decides whether certificates are valid. What is not ours changes nothing.
+    /// Handles a non-rekey datagram received on `local_port`. `unix_time` (in seconds) is used for
+    /// certificate validation. Datagrams for other sessions are ignored.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -65,7 +68,7 @@ impl Membership {
         self.handle_session(now, entropy);
     }
 
-    /// Collects what the initiator has to send and to say.
+    /// Drains the initiator's outgoing datagrams and handles its events.
     pub(super) fn handle_session(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         while let Some(session) = &mut self.session {
             while let Some(transmit) = session.initiator.poll_transmit() {
@@ -112,7 +115,8 @@ impl Membership {
                 self.handle_refused(now, key_server, refusal, entropy);
             }
             Event::Unusable(rule) => {
-                // Every key server would answer the same. This one has been told.
+                // Do not fail over, because every key server would send the same policy. The
+                // initiator has already notified this key server.
                 session.registering = false;
                 let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
                 self.hold_back(now, refused.as_ref());
@@ -123,7 +127,7 @@ impl Membership {
                 let reused = session.reused;
                 self.session = None;
                 if awaited && reused {
-                    // The key server may be gone together with its IKE SA: start over.
+                    // The key server may have lost the reused IKE SA, so retry with a new IKE SA.
                     self.wanted = self.servers.current();
                 } else if awaited {
                     self.fail_attempt(now, key_server, kind(&error), describe(&error), entropy);
@@ -183,11 +187,12 @@ impl Membership {
                 "the group needs algorithms that we lack, or does not accept those we register with (`proposals`)",
             ),
         };
-        // A group that was just made reaches its key servers soon.
+        // Treat an unknown group as temporary, because a new group may not have reached its key
+        // servers yet.
         if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
-        // All key servers hold the same policy; asking the next one would not help.
+        // Do not fail over, because all key servers have the same policy.
         self.note_failure(key_server, kind, cause.to_owned());
         if kind == FailureKind::NotAuthorized {
             self.note_exclusion();
@@ -196,8 +201,9 @@ impl Membership {
         self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
     }
 
-    /// Without a Rekey SA nobody is in the group whose IKE SA is gone (RFC 9838 §2.3.3). A key server that has found the
-    /// others again ends many of them at once.
+    /// Re-registers if there is no Rekey SA, because the membership then ends with the IKE SA
+    /// (RFC 9838 §2.3.3). The delay is jittered because a key server that regains its quorum closes
+    /// many IKE SAs at once.
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.registered.is_some() && self.receiver.is_none() {
             let timing = &self.settings.timing;
@@ -223,7 +229,7 @@ fn kind(error: &InitiatorError) -> FailureKind {
     }
 }
 
-/// An error with its causes on one line.
+/// Formats an error and its sources on one line.
 fn describe(error: &InitiatorError) -> String {
     let first: &dyn std::error::Error = error;
     let all = std::iter::successors(Some(first), |error| error.source());

@@ -1,6 +1,8 @@
-//! Asks a key server what the group's pseudotime is, when a rekey or packets of others give reason to doubt our estimate.
+//! Queries a key server for the group's pseudotime when a rekey or peer traffic suggests that the
+//! local estimate is wrong.
 //!
-//! The question says what we take it for: a key server whose machine stood still does not know that its time is behind.
+//! The query includes the local estimate, so that a key server that was suspended can detect that
+//! its own pseudotime is behind.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -12,10 +14,10 @@ use super::Membership;
 use super::protocol::Receiver;
 use crate::member::pseudotime::PATIENCE;
 
-/// How often a question without an answer is repeated, each time as a new one.
+/// Number of retries for an unanswered pseudotime query. Each retry uses a new nonce.
 const REPETITIONS: u8 = 2;
 
-/// A question under way.
+/// An outstanding pseudotime query.
 pub(super) struct TimeQuestion {
     nonce: u64,
     asked: Instant,
@@ -25,14 +27,15 @@ pub(super) struct TimeQuestion {
 }
 
 impl TimeQuestion {
-    /// When an answer comes too late to be used.
+    /// Returns the time at which the query times out.
     pub(super) fn due(&self) -> Instant {
         self.asked + PATIENCE
     }
 }
 
 impl Membership {
-    /// Asks the key server that a rekey came from, unless a question is under way.
+    /// Queries the key server at `remote` for the pseudotime, unless a query is already
+    /// outstanding.
     pub(super) fn ask_time(
         &mut self,
         now: Instant,
@@ -45,7 +48,8 @@ impl Membership {
         }
     }
 
-    /// Takes note that packets of others are of another time than ours: asks the key server that admitted us whose is wrong.
+    /// Queries the current key server for the pseudotime, because peer traffic disagrees with the
+    /// local estimate.
     pub(in crate::member) fn doubt_time(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some(registered) = &self.registered else {
             return;
@@ -54,7 +58,7 @@ impl Membership {
         self.ask_time(now, local, remote, entropy);
     }
 
-    /// Asks again, or gives up, when an answer is overdue.
+    /// Retries a pseudotime query that has timed out, or abandons it after the last retry.
     pub(super) fn check_question(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let overdue = self.time_question.take_if(|question| question.due() <= now);
         if let Some(question) = overdue
@@ -93,7 +97,7 @@ impl Membership {
         });
     }
 
-    /// Takes in a datagram that may be the answer.
+    /// Handles a datagram that may be the response to the outstanding pseudotime query.
     pub(in crate::member) fn handle_time_answer(
         &mut self,
         now: Instant,
@@ -113,7 +117,8 @@ impl Membership {
         };
         let corrected = self.pseudotime.correct(question.asked, now, milliseconds);
         self.time_question = None;
-        // The keys from before a reset keep their times, as they do at members that missed its message.
+        // After a reset, leave the old keys' times unchanged, to stay in step with members that
+        // missed the reset.
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.correct(correction, now);
             self.list.correct(correction, now);

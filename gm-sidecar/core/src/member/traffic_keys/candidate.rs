@@ -1,4 +1,4 @@
-//! What a message says about one SA: checked before anything is installed.
+//! Validation of a received SA before it is installed.
 
 use std::time::{Duration, Instant};
 
@@ -14,23 +14,25 @@ use crate::esp::{Algorithm, Encapsulation, Numbers, Spi};
 use crate::ip::Family;
 use crate::member::jitter;
 
-/// End of an SA whose policy states no lifetime.
+/// Lifetime of an SA whose policy specifies no lifetime.
 const UNLIMITED: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// A successor is missed this long before the end at the latest.
+/// Upper bound for the margin between a key's soft and hard expiry.
 const SOFT_MARGIN: Duration = Duration::from_secs(90);
 
-/// Less time than this is not worth a registration.
+/// Minimum margin between soft and hard expiry. With a smaller margin, no re-registration is
+/// scheduled.
 const SHORTEST_SOFT_MARGIN: Duration = Duration::from_millis(200);
 
-/// Thousandths of a key's volume at which a key server is told at the earliest, and over how many they are spread.
+/// Lowest soft volume limit, in thousandths of the hard limit. Up to `SOFT_VOLUME_JITTER_PERMILLE`
+/// is added at random.
 const SOFT_VOLUME: u64 = 800;
 const SOFT_VOLUME_SPREAD: u64 = 100;
 
-/// As the lifetime attribute of IKE has always counted.
+/// Size of a kilobyte in the IKE lifetime attribute.
 const OCTETS_OF_A_KILOBYTE: u64 = 1_024;
 
-/// Why a data policy cannot be used by this member.
+/// The reason that this member cannot use a data SA policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::member) enum UnusablePolicy {
     #[error("SA {spi}: cipher {cipher} is not supported")]
@@ -46,25 +48,26 @@ pub(in crate::member) enum UnusablePolicy {
     #[error("Sender-ID {sender_id} does not fit into {bits} bits")]
     SenderId {
         sender_id: u32,
-        /// Bits of the group.
+        /// The group's Sender-ID width in bits.
         bits: u8,
     },
 }
 
-/// What a message says about one SA, checked but not installed.
+/// A received SA that has been validated but not yet installed.
 pub(in crate::member) struct Candidate(pub(super) TrafficKey);
 
-/// Delays of a group's keys.
+/// The activation and deactivation delays of a group's keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::member) struct Delays {
-    /// From receipt to first use, where the key's own policy does not say.
+    /// Time from receiving a key to first using it, unless the key's policy specifies its own
+    /// delay.
     pub(in crate::member) activation: Duration,
-    /// How long before a key's end the others have gone over to the next one.
+    /// How long before a key expires the group switches to its successor.
     pub(in crate::member) deactivation: Duration,
 }
 
 impl Candidate {
-    /// Checks `policy` with its key. `receipt` is the instant its relative times count from.
+    /// Validates `policy` and its key. Relative times in the policy count from `receipt`.
     pub(in crate::member) fn new(
         association: u16,
         policy: &DataSaPolicy,
@@ -101,14 +104,16 @@ impl Candidate {
             secret: secret.duplicate(),
             anti_replay: match window {
                 Some(window) => AntiReplay::time(Duration::from_millis(window.into())),
-                // Senders of third parties may choose their IVs in any order (RFC 6054 §3).
+                // Disable the replay window, because third-party senders may use IVs in any order
+                // (RFC 6054 §3).
                 None if policy.association.is_none() && numbers == Numbers::PerSender => {
                     AntiReplay::NONE
                 }
                 None => AntiReplay::COUNTER,
             },
             numbers,
-            // Without our private attribute there is no ESP in UDP (RFC 9838 §4.4.2).
+            // ESP-in-UDP requires getvpn's private attribute, so default to raw ESP
+            // (RFC 9838 §4.4.2).
             encapsulation: match policy.encapsulation {
                 Some(WireEncapsulation::Udp) => Encapsulation::Udp,
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
@@ -144,17 +149,20 @@ impl Candidate {
     }
 }
 
-/// The part of a key's volume, in thousandths, at which a key server is told: spread over a tenth, so that members that
-/// send alike do not ask together.
+/// Returns a random soft volume limit between 800 and 900 thousandths, so that members with similar
+/// traffic do not request a rekey together.
 fn soft_volume(entropy: &mut dyn Entropy) -> u64 {
     let mut random = [0; 1];
     entropy.fill(&mut random);
     SOFT_VOLUME + u64::from(random[0]) * SOFT_VOLUME_SPREAD / 256
 }
 
-/// When to act, before `expires`, if nothing has replaced what began at `start`: at nine tenths of
-/// the time or [`SOFT_MARGIN`] before the end, spread so that members do not act together. In any case before the others
-/// go over to what replaced it, which they do `handover` before the end.
+/// Returns the time at which to re-register if a key that is valid from `start` to `expires` has no
+/// successor.
+///
+/// The margin before expiry is a tenth of the lifetime, capped at [`MAX_SOFT_MARGIN`] and jittered
+/// to spread out the members. Where possible, the result also precedes the group's switch to the
+/// successor, which happens `handover` before expiry.
 pub(in crate::member) fn soft_limit(
     start: Instant,
     expires: Instant,

@@ -1,17 +1,19 @@
-//! The change from the keys of one epoch to those of the next.
+//! Key rollover from one epoch to the next.
 //!
-//! Members keep sending with the old keys until the new ones activate. The key servers may no longer know the old keys, so the
-//! member ends them by itself.
+//! Members keep sending with the old keys until the new keys activate. The key servers may have
+//! lost the old keys, so the member retires them on its own.
 
 use std::time::{Duration, Instant};
 
 use super::{Candidate, TrafficKey, TrafficKeys};
 
 impl TrafficKeys {
-    /// Prepares for an epoch whose first keys activate at `activation`. Call [`Self::settle`] afterwards.
+    /// Prepares for an epoch whose first keys activate at `activation`. Call
+    /// [`Self::update_schedule`] afterwards.
     ///
-    /// Where the old keys do not last until then, the new ones are used early: receivers accept a key as soon as they have it.
-    /// The SPIs of expired keys are forgotten, because key servers that were restored from a snapshot may allocate them again.
+    /// If the old keys expire before then, the new keys are used early, which works because
+    /// receivers accept a key as soon as they have it. The list of expired SPIs is cleared, because
+    /// key servers restored from a snapshot may allocate them again.
     pub(in crate::member) fn start_epoch(
         &mut self,
         now: Instant,
@@ -20,7 +22,8 @@ impl TrafficKeys {
     ) {
         self.past.clear();
         for key in &mut self.keys {
-            // Other members may never have received an epoch that was replaced before it began.
+            // Retire the keys of an epoch that was replaced before it began, because other members
+            // may never have received them.
             if key.starts_epoch && key.deleted.is_some() && key.activate_at > now {
                 key.retired = Some(now);
             }
@@ -44,8 +47,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Makes keys staged again if a registration returns to a key before them, as after the key servers were suspended.
-    /// Otherwise that earlier key would count as their successor, and they would be gone when the group reaches them.
+    /// Returns keys to the staged phase if a registration reactivates an older key, for example
+    /// after the key servers were suspended.
+    ///
+    /// Otherwise the older key would count as their successor, and they would be deleted before the
+    /// group uses them.
     pub(in crate::member) fn restage(&mut self, named: &[Candidate], now: Instant) {
         for earlier in named.iter().filter(|it| it.activate_at() <= now) {
             if self.contains(earlier.spi()) {
@@ -63,7 +69,8 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires each staged key of an old epoch that would activate after a newer key, such as the one that follows an eviction.
+    /// Retires staged keys of an old epoch that would activate after a newer key, such as a key
+    /// issued after an eviction.
     pub(super) fn retire_overtaken(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];
@@ -91,7 +98,8 @@ impl TrafficKeys {
 }
 
 impl TrafficKey {
-    /// Returns until when packets can be sent with this key so that receivers still accept them for `deactivation_delay`.
+    /// Returns the last time at which sending with this key leaves receivers `deactivation_delay`
+    /// to accept the packet.
     fn last_use(&self, deactivation_delay: Option<Duration>) -> Instant {
         let margin = deactivation_delay.and_then(|delay| self.delete_at.checked_sub(delay));
         margin.map_or(self.stop_sending_at, |at| at.min(self.stop_sending_at))

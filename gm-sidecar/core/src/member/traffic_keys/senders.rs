@@ -1,11 +1,12 @@
-//! The Sender-IDs with which this member seals, and under which keys they are its own.
+//! Tracks which Sender-IDs this member may use with each key.
 
 use super::{Candidate, Senders, TrafficKeys};
 use crate::esp::{Numbers, SenderId, Spi};
 
 impl TrafficKeys {
-    /// Takes over what a registration granted for the keys it names. Those known already go on with it; what it does not
-    /// name keeps the Sender-IDs it has, whatever they were granted to since.
+    /// Assigns a registration's Sender-IDs to the keys in `candidates`, even if already installed,
+    /// and to future keys. Other keys keep their old Sender-IDs, even if those have since been
+    /// reallocated.
     pub(in crate::member) fn grant(&mut self, senders: Senders, named: &[Candidate]) {
         for key in &mut self.keys {
             if named.iter().any(|candidate| candidate.0.spi == key.spi) {
@@ -15,19 +16,21 @@ impl TrafficKeys {
         self.senders = senders;
     }
 
-    /// The Sender-IDs granted last.
+    /// Returns the most recently granted Sender-IDs.
     pub(in crate::member) fn sender_ids(&self) -> &[SenderId] {
         &self.senders.ids
     }
 
-    /// Whether this SA is sealed with the Sender-IDs granted last, and each has numbers of its own.
+    /// Returns whether the SA uses the most recently granted Sender-IDs, with a separate counter
+    /// for each.
     pub(in crate::member) fn seals_with_last_grant(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| {
             key.spi == spi && key.senders == self.senders && key.numbers == Numbers::PerSender
         })
     }
 
-    /// Goes on without the first of the Sender-IDs granted last; `false` when it is the only one.
+    /// Discards the first Sender-ID of the latest grant. Does nothing and returns `false` if no
+    /// other Sender-ID would remain.
     pub(in crate::member) fn pass_over_first_sender_id(&mut self) -> bool {
         if self.senders.ids.len() < 2 {
             return false;

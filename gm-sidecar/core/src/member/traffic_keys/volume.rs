@@ -1,4 +1,4 @@
-//! The volume a TEK may seal: noticing that it comes to an end, and what is used instead.
+//! TEK volume limits: detects a nearly exhausted key and switches to its successor.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +6,8 @@ use super::{MOST_PACKETS, REKEY_TIME, Sealed, TrafficKeys, Volume};
 use crate::esp::Spi;
 
 impl TrafficKeys {
-    /// Takes in what was sealed with an SA until `now`. Answers its volume once, when nearly as much was sealed as is
-    /// allowed, or will have been before a successor could take over.
+    /// Records the cumulative usage of an SA. Returns its volume state once, when the SA reaches
+    /// its soft limit or is projected to reach its hard limit before a successor could activate.
     pub(in crate::member) fn observe_sealed(
         &mut self,
         spi: Spi,
@@ -38,7 +38,7 @@ impl TrafficKeys {
         volume.used.then_some(*volume)
     }
 
-    /// SAs of which nearly as much is used as is allowed, and no key server knows.
+    /// Returns the SPIs of nearly exhausted SAs that have not been reported to a key server.
     pub(in crate::member) fn untold(&self) -> Vec<Spi> {
         self.keys
             .iter()
@@ -47,15 +47,18 @@ impl TrafficKeys {
             .collect()
     }
 
-    /// A key server knows of these SAs.
+    /// Marks these nearly exhausted SAs as reported to a key server.
     pub(in crate::member) fn told(&mut self, spis: &[Spi]) {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
             key.volume.told = true;
         }
     }
 
-    /// Sends with the staged successor of an SA from `now` on; the others follow when a key server says so. Not when
-    /// somebody may still be without it: it must be here for as long as everybody is given for a new key.
+    /// Starts sending with the SA's staged successor now, before the key server switches the other
+    /// members. Returns whether it switched.
+    ///
+    /// The successor must have been received at least `activation_delay` ago, so that all members
+    /// have it.
     pub(in crate::member) fn go_ahead(
         &mut self,
         spi: Spi,

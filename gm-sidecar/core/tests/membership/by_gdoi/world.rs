@@ -1,4 +1,4 @@
-//! One member and key servers that speak GDOI, on a link without delay.
+//! Test harness with one member and GDOI key servers, connected by a link without delay.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -39,15 +39,15 @@ pub(super) struct World {
     pub(super) now: Instant,
     entropy: SeededEntropy,
     pub(super) member: GroupMember,
-    /// `None` is one that is down.
+    /// The key servers. `None` represents a server that is down.
     pub(super) servers: Vec<Option<Responder>>,
     pub(super) policy: GroupPolicy,
     pub(super) refusal: Option<NotifyType>,
-    /// Number of the last PUSH.
+    /// Sequence number of the last GROUPKEY-PUSH.
     pub(super) sequence: u32,
-    /// A PUSH that reaches the member while the next answer with keys is on its way.
+    /// A GROUPKEY-PUSH to deliver just before the next registration's keys.
     pub(super) overtaking: Option<Vec<u8>>,
-    /// Sender-IDs given out.
+    /// Number of Sender-IDs granted so far.
     pub(super) granted: u32,
     pub(super) events: Vec<MemberEventKind>,
     pub(super) acknowledgements: Vec<Transmit>,
@@ -106,7 +106,7 @@ impl World {
         self.member.status(self.now).remove(0)
     }
 
-    /// SPIs that the packet path seals with now.
+    /// Returns the SPIs currently used for sending.
     pub(super) fn sealing(&self) -> Vec<u32> {
         let all = self.member.data_plane().associations.into_iter();
         all.filter(|sa| (sa.activate_at..sa.stop_sending_at).contains(&self.now))
@@ -114,7 +114,7 @@ impl World {
             .collect()
     }
 
-    /// Whether the kernel keeps packets to this address from leaving unencrypted, by an entry of the list.
+    /// Returns whether the traffic plan requires encryption for packets to `destination`.
     pub(super) fn protects(&self, destination: [u8; 4]) -> bool {
         let entries = self.member.traffic_plan().entries;
         let mut entries = entries.iter();
@@ -122,7 +122,7 @@ impl World {
         first.is_some_and(|it| matches!(it.treatment, Treatment::Protect { outbound: true, .. }))
     }
 
-    /// The next PUSH under a KEK.
+    /// Builds the next GROUPKEY-PUSH, protected by `kek`.
     pub(super) fn build(
         &mut self,
         kek: RekeySpi,
@@ -140,7 +140,8 @@ impl World {
         sender::build(&message, &group::kek(kek), &signer, &mut self.entropy).expect("a PUSH")
     }
 
-    /// Sends these TEKs, and nothing else, under the first KEK.
+    /// Delivers a GROUPKEY-PUSH that contains only `teks`, protected by the initial KEK. Returns
+    /// the datagram.
     pub(super) fn push(&mut self, teks: Vec<TekPolicy>) -> Vec<u8> {
         let datagram = self.build(group::KEK, &only(teks), &[]);
         self.deliver(server_address(0), &datagram);

@@ -16,7 +16,7 @@ use crate::state::spi::RekeySaSpi;
 
 const GROUP_ID: u32 = 7;
 
-/// A state with members `1..=count` and, after [`rekey`], rekeys to deliver.
+/// A replicated state with members `1..=count`. Each call to [`rekey`] adds a rekey to deliver.
 struct Fixture {
     state: State,
     commands: u16,
@@ -119,7 +119,8 @@ impl Fixture {
             .for_each(|sent| delivery.begin(now, sent, self.group()));
     }
 
-    /// To whom which rekey goes at `now`, and what is over.
+    /// Runs the delivery at `now`. Returns the `(registration ID, rekey number)` pairs that were
+    /// sent, and the finished deliveries.
     fn run(&self, delivery: &mut Delivery, now: Instant) -> (Vec<(u64, u64)>, Vec<Finished>) {
         let mut sent_to = Vec::new();
         let finished =
@@ -339,7 +340,7 @@ fn a_member_that_registers_again_missed_what_it_should_have_acknowledged() {
         silent.collect::<Vec<_>>()
     };
     assert_eq!(silent_after(after(100), true), [vec![1], vec![1]]);
-    // It may just have started again while the rekey was on its way.
+    // The member may simply have restarted while the rekey was in flight.
     let nobody: [Vec<u64>; 2] = Default::default();
     assert_eq!(silent_after(after(99), true), nobody);
     assert_eq!(silent_after(after(800), false), nobody);

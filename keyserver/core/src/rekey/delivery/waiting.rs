@@ -1,25 +1,27 @@
-//! Members that a unicast rekey still has to reach, in the order in which they are due.
+//! Queue of the members that a unicast rekey still has to reach, ordered by their next transmission
+//! time.
 //!
-//! Finding who is due costs the logarithm of the group and not its size: an acknowledgement makes room for one more
-//! datagram, and a large group sends thousands of them a second.
+//! Finding the next member takes O(log n) time. This matters because every acknowledgement allows
+//! one more datagram to be sent, and a large group sends thousands of acknowledgements per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// After this fraction of the acknowledgement timeout the datagrams are sent once more within an attempt.
+/// The fast retransmission is sent after the acknowledgement timeout divided by this value.
 const HURRY_FRACTION: u32 = 8;
 
-/// While so few are left, those who left the group are looked for at every step, so that a rekey ends with its last
-/// acknowledgement. Among more, one who left is noticed when its next copy is due.
+/// Maximum queue length at which every pass scans for members that left the group, so that a
+/// delivery finishes with its last acknowledgement. In a longer queue, a departure is only noticed
+/// when that member's next transmission is due.
 const FEW: usize = 64;
 
-/// How far the delivery to one member is.
+/// Retransmission state for one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
     attempts: u32,
-    /// Whether this attempt's second copy was sent.
+    /// Whether the fast retransmission of the current attempt has been sent.
     hurried: bool,
-    /// Whether a second copy was ever sent: the member can acknowledge, and should have.
+    /// Whether the member's acknowledgement is overdue. Set by the first fast retransmission.
     late: bool,
     due: Option<Instant>,
 }
@@ -27,21 +29,22 @@ pub(super) struct Progress {
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     progress: BTreeMap<u64, Progress>,
-    /// When each is due: those to whom nothing was sent come first. Who waits for an earlier rekey is not in it.
+    /// Registration IDs ordered by their next transmission time, with first transmissions at the
+    /// front. Excludes members that are blocked by an earlier rekey.
     queue: BTreeSet<(Option<Instant>, u64)>,
 }
 
-/// What is due for a member.
+/// The next delivery action for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The datagrams, as the first copy of an attempt or, with `hurry`, as its second.
+    /// Send the rekey, either to start an attempt or as the attempt's fast retransmission.
     Copy { hurry: bool },
-    /// Nothing more: every attempt was used.
+    /// Stop sending, because all attempts are exhausted.
     GiveUp,
 }
 
 impl Waiting {
-    /// Adds a member. One that is `held` gets nothing before [`Self::release`].
+    /// Adds a member. A `blocked` member is not scheduled until [`Self::unblock`] is called.
     pub(super) fn add(&mut self, registration_id: u64, held: bool) {
         self.progress.insert(registration_id, Progress::default());
         if !held {
@@ -49,14 +52,14 @@ impl Waiting {
         }
     }
 
-    /// Lets a held member have its datagrams.
+    /// Schedules a member that was blocked by an earlier rekey.
     pub(super) fn release(&mut self, registration_id: u64) {
         if let Some(progress) = self.progress.get(&registration_id) {
             self.queue.insert((progress.due, registration_id));
         }
     }
 
-    /// Takes a member out. Answers whether it was here.
+    /// Removes a member and returns whether it was present.
     pub(super) fn remove(&mut self, registration_id: u64) -> bool {
         let Some(progress) = self.progress.remove(&registration_id) else {
             return false;
@@ -70,12 +73,12 @@ impl Waiting {
         std::mem::take(&mut self.progress).into_keys()
     }
 
-    /// Whether a member is here, held or not.
+    /// Returns whether the member is still pending, including if it is blocked.
     pub(super) fn contains(&self, registration_id: u64) -> bool {
         self.progress.contains_key(&registration_id)
     }
 
-    /// Whether a member is here that should have acknowledged already.
+    /// Returns whether the member is pending and its acknowledgement is overdue.
     pub(super) fn is_late(&self, registration_id: u64) -> bool {
         let progress = self.progress.get(&registration_id);
         progress.is_some_and(|progress| progress.late)
@@ -85,25 +88,26 @@ impl Waiting {
         self.progress.is_empty()
     }
 
-    /// The members, when they are few.
+    /// Returns the registration IDs to scan for departed members. Returns nothing if more than
+    /// `MAX_DEPARTURE_SCAN_LEN` are pending.
     pub(super) fn few(&self) -> impl Iterator<Item = u64> + '_ {
         let looked_at = if self.progress.len() <= FEW { FEW } else { 0 };
         self.progress.keys().copied().take(looked_at)
     }
 
-    /// The member that is due first, if one is at `now`.
+    /// Returns the first member whose transmission is due at `now`, if any.
     pub(super) fn due(&self, now: Instant) -> Option<u64> {
         let (due, registration_id) = self.queue.first()?;
         due.is_none_or(|due| due <= now).then_some(*registration_id)
     }
 
-    /// When the first is due; `overdue` for one that already is.
+    /// Returns the time of the next transmission, or `overdue` if a transmission is already due.
     pub(super) fn next_due(&self, now: Instant, overdue: Instant) -> Option<Instant> {
         let (due, _) = self.queue.first()?;
         Some(due.filter(|due| *due > now).unwrap_or(overdue))
     }
 
-    /// What is due for a member that [`Self::due`] gave. `attempts` is how often it may be tried.
+    /// Returns the next action for a member returned by [`Self::peek_due`].
     pub(super) fn step(&self, registration_id: u64, acknowledges: bool, attempts: u32) -> Step {
         let progress = self.progress.get(&registration_id);
         let progress = progress.copied().unwrap_or_default();
@@ -115,7 +119,8 @@ impl Waiting {
         }
     }
 
-    /// A copy was sent: the next is due after the rest of `timeout`.
+    /// Records a transmission to a member and schedules the next step within the acknowledgement
+    /// `timeout`.
     pub(super) fn sent(
         &mut self,
         now: Instant,

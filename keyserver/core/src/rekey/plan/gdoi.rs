@@ -1,6 +1,7 @@
-//! The GROUPKEY-PUSH of a plan: what members that speak GDOI are told (RFC 6407 §4).
+//! Builds the GROUPKEY-PUSH message of a planned rekey for GDOI members (RFC 6407 §4).
 //!
-//! It brings only what is new. A router that gets a key once more may begin to count its IVs again.
+//! The message carries only new keys, because a router that receives a key twice may reset its IV
+//! counter.
 
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::Delete;
@@ -16,8 +17,10 @@ use crate::state::group::Group;
 use crate::state::membership::Member;
 use crate::state::traffic_key::Associations;
 
-/// Builds the datagram that goes with `rekey`, which makes `associations` of the group's; `None` when the group has no such
-/// members, or there is nothing to tell them. With `shuts_out` all have to register again.
+/// Builds the GROUPKEY-PUSH datagram for `rekey`. `associations` are the group's SAs after the
+/// rekey. With `force_reregistration`, all GDOI members must re-register.
+///
+/// Returns `None` if the group does not use GDOI or there is nothing to send.
 pub(super) fn build(
     planner: &Planner<'_>,
     group: &Group,
@@ -34,7 +37,7 @@ pub(super) fn build(
     ) else {
         return Ok(None);
     };
-    // A group that admits them from now on has none yet.
+    // A group that has only just enabled GDOI has no GDOI KEK yet.
     let Some(kek) = gdoi_policy::kek(carrier) else {
         return Ok(None);
     };
@@ -42,8 +45,9 @@ pub(super) fn build(
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
     let shuts_out = shuts_out || policy.registration.gdoi.is_none() || excludes_one(group, rekey);
     let (deletes, told) = if shuts_out || rekey.reason == RekeyReason::Epoch {
-        // There is no way to keep one of them out but to have all others register again. And with an epoch Sender-IDs begin
-        // again: a router that kept a TEK might use its new one with it, which another had before.
+        // Delete all keys, because the only way to exclude a GDOI member is to make all other GDOI
+        // members re-register. A new epoch needs the same, because Sender-IDs restart. A router
+        // that kept a TEK could use it with a Sender-ID that another member had before.
         let all_teks = Delete::Teks(vec![Spi::ZERO]);
         (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
@@ -64,7 +68,8 @@ pub(super) fn build(
     datagram.map(Some).map_err(PlanError::Push)
 }
 
-/// Whether a member is excluded that may know the KEK. One that is not registered may have spoken GDOI before.
+/// Returns whether the rekey excludes a member that may know the GDOI KEK. An unregistered member
+/// counts too, because it may have used GDOI earlier.
 fn excludes_one(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded();
     let speaks = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
@@ -97,7 +102,8 @@ fn told(
         first = Some(first.unwrap_or(activates).min(activates));
     }
     if let Some(first) = first {
-        // One delay holds for all. Whoever sends with a key before its time is understood.
+        // GDOI has one activation delay for all keys, so use the earliest. Receivers also accept
+        // packets under a key that has not activated yet.
         let first = u32::try_from(first).unwrap_or(u32::MAX);
         let delay = first.max(policy.activation_delay_ms);
         told.set_delays(delay, policy.deactivation_delay_ms);

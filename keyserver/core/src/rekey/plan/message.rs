@@ -1,4 +1,4 @@
-//! The GSA_REKEY of a plan: what the members are told (RFC 9838 §2.4.1).
+//! Builds the GSA_REKEY message of a planned rekey (RFC 9838 §2.4.1).
 
 use gikev2::Secret;
 use gikev2::rekey::key_tree::KeyTreeError;
@@ -14,13 +14,14 @@ use crate::state::command::{NewRekeySa, Rekey, RekeyReason};
 use crate::state::group::Group;
 use crate::state::traffic_key::Associations;
 
-/// Most SPIs in one Delete payload.
+/// Maximum number of SPIs in one Delete payload.
 const SPIS_PER_DELETE: usize = 256;
 
-/// How a new Rekey SA's key reaches the members that stay.
+/// The kind of member exclusion in a rekey, which determines how the new Rekey SA's key is
+/// distributed.
 enum Exclusion {
     None,
-    /// Wrapped for those that stay.
+    /// The new key is wrapped under key tree keys that only the remaining members hold.
     Wrapped {
         sa_keys: Vec<WrappedKey>,
         wrap_keys: Vec<WrappedKey>,
@@ -28,7 +29,7 @@ enum Exclusion {
     Everybody,
 }
 
-/// Builds the datagrams of `rekey`, which makes `associations` of the group's.
+/// Builds the GSA_REKEY datagrams for `rekey`. `associations` are the group's SAs after the rekey.
 pub(super) fn build(
     planner: &Planner<'_>,
     group: &Group,
@@ -61,7 +62,8 @@ pub(super) fn build(
         associations,
         pseudotime_ms: group.pseudotime_ms(time),
         sender: false,
-        // The access list is most of a message, and repeated only for those who may lack it.
+        // The access list makes up most of a message, so include it only if some member may lack
+        // it.
         complete: rekey.policy.is_some() || !(planner.all_have_list || minimal),
         next_signing_key: group
             .announced_signing_key()
@@ -71,7 +73,7 @@ pub(super) fn build(
 
     let excludes_all = begins_epoch || matches!(exclusion, Exclusion::Everybody);
     let deletes = match rekey.reason {
-        // Everybody registers again, and keeps the traffic keys until those of the new epoch are in use.
+        // All members re-register and keep their traffic keys until the new epoch's keys activate.
         RekeyReason::Epoch => vec![Delete::exclusion()],
         _ if excludes_all => vec![Delete::all_data(), Delete::exclusion()],
         _ => deletes(rekey),
@@ -113,8 +115,8 @@ pub(super) fn build(
         deletes: &deletes,
         notifies: &[],
     };
-    // A message is cut only when everybody who is to read it negotiated that; otherwise it is one datagram, which IP
-    // may have to cut (RFC 9838 §2.4.1.2).
+    // Use IKE fragmentation only if all members negotiated it. Otherwise send a single datagram,
+    // which may need IP fragmentation (RFC 9838 §2.4.1.2).
     let fragment_size = Some(planner.fragment_size).filter(|_| group.members.all_take_fragments());
     let carrier_keys = keying_material::of(&carrier.keying_material)?;
     let signer = signing::signer(signing_key)?;
@@ -126,8 +128,10 @@ pub(super) fn build(
     )?)
 }
 
-/// A message that changes who can follow must not carry traffic keys: the excluded can still read it
-/// (RFC 9838 §3.2.1). A deletion carries nothing else either.
+/// Returns whether a rekey with this reason carries traffic keys.
+///
+/// A message that excludes members must not carry traffic keys, because the excluded members can
+/// still decrypt it (RFC 9838 §3.2.1). The message for a new epoch carries only a Delete payload.
 const fn announces_traffic_keys(reason: RekeyReason) -> bool {
     match reason {
         RekeyReason::TrafficKey
@@ -144,7 +148,8 @@ const fn announces_traffic_keys(reason: RekeyReason) -> bool {
     }
 }
 
-/// A planned traffic key needs only itself when everybody has the others.
+/// Returns whether the message can omit the existing traffic keys and the access list. A scheduled
+/// TEK rekey can do so if all members acknowledged the earlier keys.
 fn is_minimal(planner: &Planner<'_>, reason: RekeyReason) -> bool {
     match reason {
         RekeyReason::TrafficKey => planner.all_acknowledged,

@@ -1,4 +1,5 @@
-//! Places traffic keys in time: which chain gets how many keys, and when each becomes current.
+//! Plans the timeline of traffic keys: how many keys each key chain gets, and when each key
+//! activates.
 
 use super::Draft;
 use crate::error::PlanError;
@@ -8,25 +9,29 @@ use crate::secret::SecretBytes;
 use crate::state::command::{NewTrafficKey, Rescheduled};
 use crate::state::traffic_key::{Chain, Slot};
 
-/// Chains due within this fraction of their period are served by one rekey …
+/// Key chains share one rekey if they are due within their key lifetime divided by this value.
 const TOGETHER_FRACTION: u64 = 20;
-/// … but never earlier than this, in milliseconds.
+/// Maximum time in milliseconds by which a key chain is rekeyed early to share a rekey with other
+/// chains.
 const TOGETHER_MS: u64 = 1_000;
 
-/// A reset skips at least this many SPIs, and a random number below the spread besides.
+/// Minimum number of SPIs that a reset skips. A random number below `SKIPPED_SPIS_JITTER` is added.
 const MIN_SKIPPED_SPIS: usize = 1_024;
 const SKIPPED_SPIS_SPREAD: usize = 3_072;
 
 impl Draft<'_> {
-    /// Moves the SPI counter forward, so that new keys do not get the SPIs of keys that members received after the snapshot.
-    /// A member would have to drop such a key while others still send with it.
+    /// Advances the SPI counter, so that new keys do not reuse the SPIs of keys that members
+    /// received after the snapshot. A member would have to drop the old key while other members
+    /// still send with it.
     ///
-    /// Every release allocates SPIs only by adding keys. So this adds empty keys that have already expired.
+    /// In every release, adding a key is the only way to allocate an SPI. This function therefore
+    /// adds empty keys that have already expired.
     pub(super) fn skip_spis(&mut self) {
         let Some(slot) = self.group.associations.slots().next() else {
             return;
         };
-        // Keys of an address family that the association does not encrypt are not numbered.
+        // Prefer an address family that the SA does not encrypt, so that the dummy keys do not
+        // consume key numbers.
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
@@ -44,8 +49,8 @@ impl Draft<'_> {
             }));
     }
 
-    /// A first key that activates `delay_ms` from now and staged ones after it, for the associations in force that `wanted`
-    /// picks by number.
+    /// Adds a first key that activates after `delay_ms`, followed by staged keys, to every active
+    /// SA whose number passes `is_selected`.
     pub(super) fn begin_chains(
         &mut self,
         delay_ms: u64,
@@ -62,7 +67,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Further keys for the chains that are due, or will be within a moment.
+    /// Adds keys to the key chains that are due now or within the coalescing window.
     pub(super) fn due_chains(&mut self) -> Result<(), PlanError> {
         for slot in self.group.associations.slots() {
             let (policy, chain) = (&slot.association.policy, slot.chain);
@@ -79,7 +84,8 @@ impl Draft<'_> {
             match last {
                 Some(last) => self.stage(&slot, last.ends, staged, wanted.max(1))?,
                 None => {
-                    // Members have nothing to use: every moment of delay is traffic dropped.
+                    // Activate the key immediately. Members have no usable key and drop traffic
+                    // until then.
                     let ends = self.add(&slot, self.time)?;
                     self.stage(&slot, ends, 0, wanted)?;
                 }
@@ -88,8 +94,10 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// The next staged key of each chain that `wanted` picks becomes current after the activation delay; those behind it
-    /// follow at their usual distance, and the staged number is restored.
+    /// Activates the next staged key early in every key chain that passes `is_selected`.
+    ///
+    /// That key becomes current after the activation delay, and later keys follow at their usual
+    /// interval. New keys are added to restore the configured number of staged keys.
     pub(super) fn bring_forward(
         &mut self,
         wanted: impl Fn(Option<&Chain>) -> bool,
@@ -100,7 +108,8 @@ impl Draft<'_> {
             if !wanted(chain) {
                 continue;
             }
-            // A key that was brought forward a moment ago stays where it is.
+            // Leave keys unchanged that already activate within the delay, for example because a
+            // recent rekey moved them forward.
             let mut last = None;
             let mut staged = 0;
             for key in chain.into_iter().flat_map(|chain| chain.staged(soon)) {
@@ -124,7 +133,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Adds keys after one that ends at `last` until `wanted` are staged.
+    /// Appends keys after the key that expires at `last_expiry`, until `target_count` keys are
+    /// staged.
     fn stage(
         &mut self,
         slot: &Slot<'_>,
@@ -139,7 +149,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Adds one key; answers when it ends.
+    /// Adds one traffic key and returns its expiry time.
     fn add(&mut self, slot: &Slot<'_>, activates: LogTime) -> Result<LogTime, PlanError> {
         let spi = self.spis.next().ok_or(PlanError::NumbersExhausted)?;
         let policy = &slot.association.policy;

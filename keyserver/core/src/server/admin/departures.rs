@@ -1,5 +1,5 @@
-//! Members that ended without a word: they can say that they leave only over the IKE SA of their registration, which lives
-//! for seconds.
+//! Removes members that terminated without deregistering. A member can only deregister over the IKE
+//! SA of its registration, which lasts only seconds.
 
 use std::time::Instant;
 
@@ -11,8 +11,8 @@ use crate::server::KeyServer;
 use crate::state::membership::Member;
 
 impl KeyServer {
-    /// Removes members as if they had said that they leave. A registration that is not in force any more is passed over: its
-    /// member left, or registered again.
+    /// Removes members as if they had deregistered. Skips registration IDs that no longer exist
+    /// because the member left or re-registered.
     pub(super) fn remove_departed(
         &mut self,
         now: Instant,

@@ -1,4 +1,4 @@
-//! How members come into a group and leave it, and the Sender-IDs they get.
+//! Applies member registrations, removals and Sender-ID reservations to a group.
 
 use super::{Group, Moment};
 use crate::identity::MemberIdentity;
@@ -16,15 +16,16 @@ impl Group {
         if names.any(|name| evicted.contains(name)) {
             return Outcome::Refused(Refused::Evicted);
         }
-        // The policy changed while the command was under way. Who is at no port is only recorded to be evicted.
+        // Reject a G-IKEv2 registration if the group became GDOI-only while the command was
+        // pending. Port 0 marks a placeholder registration for an eviction, which is exempt.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request.other_names.iter().any(MemberIdentity::is_gdoi)
         {
             return Outcome::Refused(Refused::Overtaken);
         }
-        // A command whose fate was unknown may come into the log after its member gave up and registered elsewhere. It
-        // must not take the place of the registration that the member holds.
+        // A delayed command may be committed after its member timed out and registered with another
+        // key server. It must not replace the newer registration.
         let known = self.members.by_identity(&request.identity);
         if known.is_some_and(|known| moment.proposed < known.registered_at) {
             return Outcome::Refused(Refused::Overtaken);
@@ -68,8 +69,9 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // A member that used up one key goes ahead with the next, up to the activation delay before the others. One that
-        // comes later, or is gone, is nothing that a member can have sealed much with.
+        // Accept volume reports only for keys that the member can have used. A member that exhausts
+        // a key switches to the next key up to one activation delay early. Keys that activate
+        // later, or are retired, are ignored.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let soon = moment.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {
@@ -87,7 +89,8 @@ impl Group {
         }
     }
 
-    /// Sets Sender-IDs aside for a key server: no registration in the log gets them.
+    /// Reserves Sender-IDs for one key server. `Register` commands never allocate reserved
+    /// Sender-IDs.
     pub(in crate::state) fn set_sender_ids_aside(&mut self, count: u32) -> Outcome {
         if self.rekey_sa.is_none() {
             return Outcome::Refused(Refused::NoKeys);

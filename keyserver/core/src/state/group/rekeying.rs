@@ -1,4 +1,4 @@
-//! What a rekey changes in a group, and what its delivery tells of the members.
+//! Applies rekeys and their delivery results to a group.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::state::signing_key::Announcement;
 use crate::state::traffic_key::Associations;
 
 impl Group {
-    /// Whether a rekey can be carried out: it is for this state and does not contradict itself.
+    /// Checks that a rekey was planned against the current state and is internally consistent.
     pub(in crate::state) fn check_rekey(&self, rekey: &Rekey) -> Result<(), Outcome> {
         let inconsistent = Err(Outcome::Refused(Refused::Inconsistent));
         let (expected, next_key_id) = (&rekey.expected, self.tree.tree().next_key_id());
@@ -34,12 +34,14 @@ impl Group {
         if rekey.reason == RekeyReason::Epoch && rekey.rekey_sa.is_none() {
             return inconsistent;
         }
-        // Who left meanwhile would be shut out by nothing.
+        // If an excluded member has left since planning, this rekey would not evict it, so the
+        // rekey must be planned again.
         let mut excluded = rekey.excluded();
         if excluded.any(|it| self.members.get(it.registration_id).is_none()) {
             return Err(Outcome::Superseded);
         }
-        // Somebody who cannot take fragments came between plan and commit.
+        // A member without IKE fragmentation support may have registered between planning and
+        // commit.
         let cut = rekey.message.as_ref().is_some_and(RekeyDatagrams::is_cut);
         if cut && !self.members.all_take_fragments() {
             return Err(Outcome::Superseded);
@@ -58,7 +60,8 @@ impl Group {
         for new in &rekey.new_associations {
             let mut associations = policy.security_associations.iter();
             let known = associations.any(|sa| sa.name == new.name);
-            // Counting beyond the last number would end every key server at the same entry of the log.
+            // Use checked arithmetic, because an overflow panic would crash every key server at the
+            // same log entry.
             if highest.checked_add(1) != Some(new.number) || !known {
                 return inconsistent;
             }
@@ -67,7 +70,7 @@ impl Group {
         Ok(())
     }
 
-    /// Carries out a rekey that [`Self::check_rekey`] accepted.
+    /// Applies a rekey that [`Self::check_rekey`] accepted.
     pub(in crate::state) fn rekey(&mut self, rekey: &Rekey, moment: &Moment) -> Outcome {
         let told_epoch = self.epoch;
         let transport = self.policy.rekey.transport.clone();
@@ -75,7 +78,8 @@ impl Group {
         self.associations = self.associations_after(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
-                // Acknowledgements begin or end to mean something: who knows the next signing key is counted again.
+                // Restart the announcement of the next signing key, because the transport
+                // determines whether rekeys are acknowledged.
                 self.announcement = None;
             }
             self.policy = policy.as_ref().clone();
@@ -98,12 +102,14 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // Those of the others that have the same certificate cannot use it until the first is admitted again.
+            // The other excluded members are only removed. If they share the evicted member's
+            // certificate, they cannot use it until that member is readmitted.
             for id in excluded {
                 self.members.take(id);
             }
             if let Some(update) = &new.tree {
-                // Cannot fail: the Key ID it was planned for is part of the expectation.
+                // This cannot fail, because `check_rekey` verified the Key ID that the update was
+                // planned for.
                 if self.tree.apply(update).is_ok() {
                     self.members.freed(update.removed_leaves());
                     self.exclusion_wanted = false;
@@ -119,7 +125,8 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            // All of them registered before this command.
+            // Every member of the epoch is a recipient, because they all registered before this
+            // command.
             let addressed = self.members.of_epoch(told_epoch);
             let number = self.sent.next_number();
             self.sent.push(SentRekey {
@@ -150,8 +157,10 @@ impl Group {
         }
     }
 
-    /// Members that are not known to know a signing key that they are just being told of. With unicast, only those count
-    /// that can say so: others know a signing key from the moment it signs, as RFC 9838 has it.
+    /// Returns the members to wait for when the announcement of a new signing key starts.
+    ///
+    /// With unicast, only members that send acknowledgements are tracked. Other members learn the
+    /// key when it becomes active, as in RFC 9838.
     fn unaware_members(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.current_members()
@@ -160,7 +169,7 @@ impl Group {
             .collect()
     }
 
-    /// The security associations with their keys as `rekey` makes them.
+    /// Returns the security associations and their keys as they will be after `rekey` is applied.
     pub(crate) fn associations_after(&self, rekey: &Rekey) -> Associations {
         let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
         let policies = &policy.security_associations;
@@ -193,7 +202,8 @@ impl Group {
         after
     }
 
-    /// Everybody is out: their keys, leaves and Sender-IDs mean nothing any more.
+    /// Starts a new epoch, which invalidates the keys, key tree leaves and Sender-IDs of all
+    /// members.
     fn begin_epoch(&mut self) {
         self.epoch += 1;
         self.epoch_wanted = false;
@@ -207,14 +217,15 @@ impl Group {
         let Some(rekey) = self.sent.finish(number, silent.len()).cloned() else {
             return;
         };
-        // Nobody acknowledges a multicast rekey.
+        // Multicast rekeys are not acknowledged, so only a unicast rekey advances the announcement.
         if rekey.transport == RekeyTransport::Unicast
             && let Some(announcement) = &mut self.announcement
         {
             announcement.delivered(&rekey, silent, &self.members);
         }
         if self.policy.registration.gdoi.is_none() && rekey.message.of(true).next().is_some() {
-            // It told them that the group admits no members any more that speak GDOI.
+            // This rekey notified the GDOI members that the group no longer allows GDOI, so remove
+            // them.
             let shut_out = self.members.iter().filter(|it| it.speaks_gdoi());
             let shut_out: Vec<u64> = shut_out.map(|member| member.registration_id).collect();
             self.remove_members(&shut_out);
@@ -223,8 +234,9 @@ impl Group {
             self.members
                 .acknowledged(silent, |member| rekey.addresses(member));
         } else if rekey.reason == RekeyReason::Epoch {
-            // They were told to register again, or cannot be reached. A rekey before that one may end after it began: then most
-            // of them have not heard of it yet, and whoever is not in the table is told nothing.
+            // Remove the old epoch's members, which have now been asked to re-register or are
+            // unreachable. Only do so for the epoch rekey itself. An earlier rekey may finish
+            // first, and members removed at that point would never receive the epoch rekey.
             let told = self.members.iter().filter(|member| rekey.addresses(member));
             let outdated: Vec<u64> = told.map(|member| member.registration_id).collect();
             for id in outdated {

@@ -1,4 +1,5 @@
-//! Registrations by certificate. The members of this world have a pre-shared key, so that only the decision is asked for.
+//! Authorisation checks for members with a certificate. Simulated members use a pre-shared key, so
+//! these helpers call the authorisation logic directly.
 
 use std::net::SocketAddr;
 
@@ -14,14 +15,14 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::{GROUP_ID, UNIX_MS, World, server_address};
 
-/// What a member names itself by.
+/// The name from its certificate that a member uses as its IKE identity.
 #[derive(Clone, Copy)]
 pub(crate) enum Name {
     Host,
     Subject,
 }
 
-/// A certificate of the host `name`, whose subject is that name as well.
+/// Issues a certificate with `name` as both its DNS name and its common name.
 fn certificate(name: &str) -> PeerCertificate {
     let mut authority = CertificateParams::new(Vec::new()).expect("parameters");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -37,7 +38,7 @@ fn certificate(name: &str) -> PeerCertificate {
 }
 
 impl World {
-    /// Whether member `number` may join when it proves itself by a certificate.
+    /// Checks whether member `number` may join when it authenticates with a certificate.
     pub(crate) fn decides(&mut self, number: u8, by: Name) -> Result<(), RefusalCause> {
         let host = format!("m-{number}.member.getvpn");
         let certificate = certificate(&host);

@@ -1,4 +1,4 @@
-//! Random octets and keys from a seed.
+//! Seeded random bytes and test keys.
 
 use std::sync::LazyLock;
 
@@ -6,7 +6,7 @@ use gikev2::Entropy;
 use keyserver_core::secret::SecretBytes;
 use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};
 
-/// PKCS#8 DER of an Ed25519 key (RFC 8410 §7).
+/// Generates an Ed25519 key as PKCS#8 DER (RFC 8410 §7).
 pub(crate) fn ed25519_key(entropy: &mut dyn Entropy) -> SecretBytes {
     let mut octets = hex::decode("302e020100300506032b657004220420").expect("hex");
     let mut seed = [0; 32];
@@ -15,7 +15,7 @@ pub(crate) fn ed25519_key(entropy: &mut dyn Entropy) -> SecretBytes {
     SecretBytes::new(octets)
 }
 
-/// PKCS#8 DER of one of two RSA keys, which take their time to be made.
+/// Returns one of two RSA keys as PKCS#8 DER. The keys are cached because generating them is slow.
 pub(crate) fn rsa_key(number: usize) -> SecretBytes {
     static KEYS: LazyLock<[Vec<u8>; 2]> = LazyLock::new(|| {
         let make = || KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048);

@@ -1,4 +1,5 @@
-//! What happens in the world: everything on its way is carried until nothing moves, then time jumps to the next event.
+//! The simulation's event loop. It processes all pending messages and then advances the clock to
+//! the next timer.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use keyserver_core::state::command::Command;
 use super::{Member, Router, World, ed25519_key, rsa_key, server_address};
 
 impl World {
-    /// Carries everything that can happen without time passing.
+    /// Processes all pending messages and log entries without advancing the clock.
     pub(crate) fn settle(&mut self) {
         for _ in 0..100_000 {
             if !self.step() {
@@ -22,7 +23,7 @@ impl World {
         panic!("the world does not come to rest");
     }
 
-    /// Lets time pass, event by event.
+    /// Advances the clock by `duration` and fires timers in order.
     pub(crate) fn advance(&mut self, duration: Duration) {
         let end = self.now + duration;
         for _ in 0..50_000 {
@@ -49,7 +50,8 @@ impl World {
                 self.settle();
                 return;
             };
-            // A timer that is due again and again at one instant would stop time.
+            // Always advance by at least 1 µs, so that a timer that keeps firing at the same
+            // instant cannot stall the clock.
             self.now = due.max(self.now + Duration::from_micros(1));
             for node in self.nodes.iter_mut().filter(|node| node.up) {
                 node.server.handle_timeout(self.now, &mut self.entropy);
@@ -162,7 +164,7 @@ impl World {
         progress
     }
 
-    /// Lets the primary know when all key servers that run hold what it waits for.
+    /// Notifies the primary once all running key servers have the log index that it is waiting for.
     fn tell_replicated(&mut self) -> bool {
         let held = self.nodes.iter().filter(|node| node.up);
         let held = held.map(|node| node.applied).min().unwrap_or(0);
@@ -223,7 +225,8 @@ impl World {
         }
     }
 
-    /// What must hold at every moment.
+    /// Asserts that no registration has failed and that all active members can decrypt each other's
+    /// traffic. Only runs if `expects_traffic` is set.
     fn check(&self) {
         if !self.expects_traffic {
             return;

@@ -1,4 +1,4 @@
-//! The group of every test and its policy.
+//! The default test group and its policy.
 
 use crds::policy::{
     Action, AntiReplay, Authorization, Direction, Encapsulation, EspEncryption, GroupPolicy,
@@ -6,9 +6,9 @@ use crds::policy::{
     SignatureAlgorithm,
 };
 
-/// The group of every test.
+/// ID of the default test group.
 pub(crate) const GROUP_ID: u32 = 1234;
-/// Its name.
+/// Name of the default test group.
 pub(crate) const GROUP: &str = "branch-voice";
 
 pub(crate) fn multicast() -> RekeyTransport {
@@ -20,7 +20,7 @@ pub(crate) fn multicast() -> RekeyTransport {
     }
 }
 
-/// A policy with keys that live 20 s.
+/// Returns the default test policy, with a traffic key lifetime of 20 s.
 pub(crate) fn policy() -> GroupPolicy {
     let rule = |name: &str, network: &str| Rule {
         name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! A group member as its key server sees it: the real protocol ends, and a table of keys.
+//! A simulated G-IKEv2 member, made of the real initiator, the real rekey receiver and a key table.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ use test_support::SeededEntropy;
 
 use super::{GROUP_ID, UNIX_MS, shared_key};
 
-/// A traffic key a member holds.
+/// A traffic key installed on a simulated member.
 pub(crate) struct HeldKey {
     pub(crate) association: u16,
     pub(crate) material: Vec<u8>,
@@ -30,25 +30,25 @@ pub(crate) struct HeldKey {
 
 pub(crate) struct Member {
     pub(crate) name: String,
-    /// What it names itself by.
+    /// The member's IKE identity.
     pub(crate) identity: Identification,
-    /// The group it asks for.
+    /// ID of the group to join.
     pub(crate) group: u32,
-    /// What it says instead of that number.
+    /// A group identifier to send instead of the numeric `group` ID.
     pub(crate) group_name: Option<Identification>,
     pub(crate) address: SocketAddr,
     pub(crate) sender: bool,
     pub(crate) acknowledges: bool,
-    /// What the next registration says it has sealed enough with.
+    /// SPIs that the next registration reports as close to their volume limit.
     pub(crate) used_traffic_keys: Vec<Spi>,
-    /// Whether it understands private attributes; a third party's does not.
+    /// Whether the member supports getvpn's private attributes. Third-party members do not.
     pub(crate) private_extensions: bool,
-    /// Whether it negotiates IKE fragmentation.
+    /// Whether the member negotiates IKE fragmentation.
     pub(crate) fragmentation: bool,
     pub(crate) capabilities: Vec<Proposal>,
-    /// What it offers for the IKE SA.
+    /// The IKE proposals that the member offers.
     pub(crate) proposals: Vec<IkeProposal>,
-    /// What protected the last registration.
+    /// The IKE proposal negotiated for the last registration.
     pub(crate) proposal: Option<IkeProposal>,
     pub(crate) online: bool,
     pub(crate) initiator: Option<Initiator>,
@@ -58,23 +58,24 @@ pub(crate) struct Member {
     pub(crate) deactivation_delay: Duration,
     pub(crate) sender_ids: Vec<u32>,
     pub(crate) registration_id: Option<u64>,
-    /// Where it listens for rekeys besides its own address.
+    /// The multicast address on which the member also listens for rekeys.
     pub(crate) rekey_group: Option<SocketAddr>,
     /// GWP_SENDER_ID_BITS of the last registration.
     pub(crate) sender_id_bits: Option<u16>,
-    /// Rekey SAs that the last registration brought.
+    /// Number of Rekey SAs received in the last registration.
     pub(crate) rekey_sas: usize,
-    /// The group's pseudotime as the last message said it, and when.
+    /// The pseudotime in the last message, and the instant at which it was received.
     pub(crate) pseudotime: Option<(u64, Instant)>,
     /// Whether the key server closed the IKE SA of the last registration.
     pub(crate) ike_sa_closed: bool,
     pub(crate) registrations: u32,
     pub(crate) refusal: Option<Refusal>,
     pub(crate) excluded: bool,
-    /// Excluded with everybody, to register again: its keys go on until then.
+    /// Whether the member was excluded by a new epoch, and so keeps its traffic keys until it
+    /// re-registers.
     pub(crate) goes_on: bool,
     pub(crate) rekeys: Vec<u32>,
-    /// Why rekeys were refused.
+    /// The errors for all rekeys that the member rejected.
     pub(crate) refused_rekeys: Vec<RekeyError>,
     pub(crate) failures: Vec<initiator::InitiatorError>,
 }
@@ -84,7 +85,7 @@ impl Member {
         Self::numbered(u16::from(number))
     }
 
-    /// One of more members than an octet counts.
+    /// Creates a member from a 16-bit number, for tests with more than 255 members.
     pub(crate) fn numbered(number: u16) -> Self {
         let [high, low] = number.to_be_bytes();
         let name = format!("m-{number}.member.getvpn");
@@ -125,7 +126,7 @@ impl Member {
         }
     }
 
-    /// What it asks for.
+    /// Returns the parameters of the member's registration request.
     pub(crate) fn parameters(&self) -> RegistrationParameters {
         RegistrationParameters {
             group: (self.group_name.clone()).unwrap_or_else(|| Identification::group(self.group)),
@@ -272,7 +273,7 @@ impl Member {
         self.receiver =
             Receiver::from_registration(now, &mut registration).expect("a usable Rekey SA");
         self.take_policy(now, &gsa, &data);
-        // Until a new one is in use the old ones are.
+        // Keep the old keys until the first new key is active, plus the deactivation delay.
         let first = self.keys.values().map(|key| key.activates).min();
         for (spi, mut key) in before {
             if let Some(first) = first.filter(|first| *first > now) {
@@ -356,7 +357,7 @@ impl Member {
         }
     }
 
-    /// Numbers of the associations this member encrypts with.
+    /// Returns the numbers of the SAs that this member encrypts with.
     pub(crate) fn associations(&self) -> Vec<u16> {
         let mut numbers: Vec<u16> = self
             .access_list
@@ -371,7 +372,7 @@ impl Member {
         numbers
     }
 
-    /// The key this member sends with: the newest active one.
+    /// Returns the SPI that this member sends with, which belongs to the newest active key.
     pub(crate) fn outbound(&self, now: Instant, association: u16) -> Option<Spi> {
         self.keys
             .iter()
@@ -382,7 +383,7 @@ impl Member {
             .map(|(spi, _)| *spi)
     }
 
-    /// Whether this member can open packets of an SA.
+    /// Returns whether this member can decrypt packets with `spi`.
     pub(crate) fn opens(&self, now: Instant, spi: Spi) -> bool {
         self.keys.get(&spi).is_some_and(|key| key.ends > now)
     }

@@ -1,5 +1,5 @@
-//! Key servers that share a perfect log, members with the real protocol, a network and a clock that jumps from
-//! event to event. The same seed gives the same world.
+//! A deterministic, seeded simulation. Key servers share an idealised replicated log, members run
+//! the real protocol over a simulated network, and the clock jumps from event to event.
 
 mod certified;
 mod entropy;
@@ -30,10 +30,11 @@ pub(crate) use group_policy::{GROUP, GROUP_ID, multicast, policy};
 pub(crate) use member::Member;
 pub(crate) use router::Router;
 
-/// 2026-07-01 00:00 UTC.
+/// The simulation's start time: 2026-07-01 00:00 UTC.
 pub(crate) const UNIX_MS: u64 = 1_782_864_000_000;
 
-/// One key for every member: who is authorised is the group's decision.
+/// A single pre-shared key for all members, so that only the group policy decides which members may
+/// join.
 struct AnyMember(Secret);
 
 impl PreSharedKeys for AnyMember {
@@ -42,7 +43,7 @@ impl PreSharedKeys for AnyMember {
     }
 }
 
-/// The same key for every router.
+/// A single pre-shared key for all GDOI routers.
 struct AnyRouter(Secret);
 
 impl gdoi::responder::PreSharedKeys for AnyRouter {
@@ -59,7 +60,7 @@ pub(crate) struct Node {
     pub(crate) server: KeyServer,
     pub(crate) up: bool,
     applied: usize,
-    /// Whether it gets the entries of the log.
+    /// Whether the key server receives log entries.
     pub(crate) follows: bool,
 }
 
@@ -72,22 +73,23 @@ pub(crate) struct World {
     pub(crate) log: Vec<Vec<u8>>,
     pub(crate) outcomes: Vec<Outcome>,
     pub(crate) members: BTreeMap<IpAddr, Member>,
-    /// Members that speak GDOI.
+    /// GDOI members, keyed by address.
     pub(crate) routers: BTreeMap<IpAddr, Router>,
     network: VecDeque<Transmit>,
-    /// Whether a datagram is lost.
+    /// A packet loss hook that returns `true` for datagrams to drop.
     pub(crate) loses: Box<dyn FnMut(&Transmit) -> bool>,
-    /// How many proposals still reach the log.
+    /// Number of further proposals to commit. Proposals are dropped once this reaches zero.
     pub(crate) commits: usize,
-    /// Whether every member must always be able to open what every other sends.
+    /// Whether to assert continuously that every member can decrypt the traffic of every other
+    /// member.
     pub(crate) expects_traffic: bool,
     pub(crate) audit: Vec<AuditEvent>,
-    /// Whether key servers that ask for a signing key get one.
+    /// Whether the simulation generates a signing key when a key server requests it.
     pub(crate) makes_signing_keys: bool,
-    /// Key servers that were given a new signing key.
+    /// Indices of the key servers that were given a generated signing key.
     pub(crate) signing_keys_made_at: Vec<usize>,
     pub(crate) rekey_senders: BTreeSet<IpAddr>,
-    /// Of every key server that starts from now on.
+    /// IKE responder limits for key servers that are started from now on.
     pub(crate) limits: Limits,
 }
 
@@ -96,7 +98,7 @@ pub(crate) fn server_address(node: usize) -> SocketAddr {
 }
 
 impl World {
-    /// `nodes` key servers, the first one primary.
+    /// Creates a simulation with `nodes` key servers. The first key server is the primary.
     pub(crate) fn new(nodes: usize, seed: u64) -> Self {
         let now = Instant::now();
         let mut world = Self {
@@ -155,7 +157,8 @@ impl World {
         UNIX_MS + u64::try_from((self.now - self.start).as_millis()).expect("a short test")
     }
 
-    /// Adds a key server that holds nothing and does not follow the log yet; its number.
+    /// Adds a key server that has an empty state and does not receive the log yet. Returns its
+    /// index.
     pub(crate) fn add_key_server(&mut self) -> usize {
         let number = self.nodes.len();
         let server = self.key_server(number, State::new());
@@ -170,7 +173,7 @@ impl World {
         number
     }
 
-    /// Makes a node primary, or nobody.
+    /// Makes `leader` the primary. With `None`, all key servers lose the quorum.
     pub(crate) fn elect(&mut self, leader: Option<usize>) {
         self.leader = leader;
         for index in 0..self.nodes.len() {
@@ -189,7 +192,7 @@ impl World {
         }
     }
 
-    /// Parts nodes from the others: they hear nothing of the log and reach no quorum.
+    /// Partitions `nodes` from the cluster, so that they receive no log entries and have no quorum.
     pub(crate) fn cut_off(&mut self, nodes: &[usize]) {
         for index in nodes {
             let node = &mut self.nodes[*index];
@@ -199,7 +202,7 @@ impl World {
         }
     }
 
-    /// Brings all nodes together again.
+    /// Reconnects all partitioned key servers.
     pub(crate) fn reunite(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.follows = true);
         let leader = self.leader;
@@ -210,7 +213,8 @@ impl World {
         self.nodes[node].up = false;
     }
 
-    /// Starts a stopped node from a snapshot of what it had applied; it then catches up from the log.
+    /// Restarts a stopped key server from a snapshot of its applied state. The key server then
+    /// catches up from the log.
     pub(crate) fn restart(&mut self, node: usize) {
         let snapshot = self.nodes[node].server.snapshot().expect("a snapshot");
         let state = State::decode(&snapshot).expect("a snapshot can be read");
@@ -232,7 +236,7 @@ impl World {
         self.primary().group_status(now, GROUP).expect("the group")
     }
 
-    /// The group and the cause of the last registration that was refused.
+    /// Returns the group name and the cause of the last rejected registration.
     pub(crate) fn last_refusal(&self) -> Option<(&str, RefusalCause)> {
         self.audit.iter().rev().find_map(|event| match event {
             AuditEvent::Refused { group, cause, .. } => Some((group.as_str(), *cause)),
@@ -240,7 +244,7 @@ impl World {
         })
     }
 
-    /// Sends an administrator's request to the primary and waits for the answer.
+    /// Sends an admin request to the primary and waits for the response.
     pub(crate) fn admin(&mut self, request: AdminRequest) -> Result<AdminAnswer, AdminError> {
         let (leader, now) = (self.leader.expect("a primary"), self.now);
         let ticket = self.nodes[leader]
@@ -310,29 +314,30 @@ impl World {
         member.register(self.now, server_address(node), &mut self.entropy);
     }
 
-    /// Commits a command that no node of this world proposed.
+    /// Commits a command directly to the log, without a proposal from a key server.
     pub(crate) fn commit(&mut self, command: &Command) -> Outcome {
         self.log.push(command.encode().expect("a command"));
         self.apply_log();
         self.outcomes.last().expect("an outcome").clone()
     }
 
-    /// Hands an administrator's request to a node without waiting for the answer.
+    /// Submits an admin request to a key server without waiting for the response.
     pub(crate) fn ask(&mut self, node: usize, request: AdminRequest) {
-        // Refusals show in what happens next.
+        // Ignore errors, because a rejected request shows up in the test's later assertions.
         let _taken = self.nodes[node]
             .server
             .handle_admin(self.now, request, &mut self.entropy);
     }
 
-    /// Tells one node alone that it is primary.
+    /// Makes one key server act as primary without changing the roles of the other key servers.
     pub(crate) fn tell_primary(&mut self, node: usize) {
         self.nodes[node]
             .server
             .handle_role(self.now, Role::Primary, 2, &mut self.entropy);
     }
 
-    /// The rekeys of the log that were carried out, decoded. A command proposed twice counts once.
+    /// Returns the successfully applied rekeys in the log. A command that was proposed twice counts
+    /// once.
     pub(crate) fn rekeys(&self) -> Vec<keyserver_core::state::command::Rekey> {
         let mut seen = BTreeMap::new();
         let mut rekeys = Vec::new();

@@ -1,4 +1,4 @@
-//! A member that speaks GDOI, with the real protocol ends and a table of keys.
+//! A simulated GDOI member, made of the real initiator, the real rekey receiver and a key table.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,32 +16,32 @@ use super::{GROUP_ID, shared_key};
 
 pub(crate) struct Router {
     pub(crate) address: SocketAddr,
-    /// The group it asks for.
+    /// The group to join.
     pub(crate) group: Identification,
-    /// What it proves itself with instead of the pre-shared key.
+    /// Certificate credentials to authenticate with instead of the pre-shared key.
     pub(crate) certificate: Option<gdoi::phase1::Credentials>,
-    /// The cipher of the last key that it got.
+    /// The ESP transform of the last received TEK.
     pub(crate) transform: Option<gdoi::wire::EspTransform>,
     pub(crate) initiator: Option<Initiator>,
     receiver: Option<Receiver>,
-    /// The SPI of the last KEK that it got.
+    /// The SPI of the last received KEK.
     kek: Option<gikev2::wire::RekeySpi>,
-    /// Traffic keys and when they end.
+    /// Traffic keys with their expiry times.
     pub(crate) keys: BTreeMap<Spi, (Vec<u8>, Instant)>,
     deactivation_delay: Duration,
     pub(crate) sender_ids: Vec<u32>,
     pub(crate) registrations: u32,
     pub(crate) refusal: Option<NotifyType>,
-    /// Why its last registration came to nothing.
+    /// The error with which the last registration failed, if any.
     pub(crate) failure: Option<InitiatorError>,
-    /// Numbers of the rekeys it took.
+    /// Sequence numbers of the accepted rekeys.
     pub(crate) rekeys: Vec<u32>,
     pub(crate) refused_rekeys: Vec<PushError>,
-    /// Messages of G-IKEv2 that it got.
+    /// Number of G-IKEv2 messages that the router received by unicast.
     pub(crate) foreign: usize,
-    /// Whether it has no KEK any more, and so has to register again.
+    /// Whether the router's KEK was deleted, so that the router must re-register.
     pub(crate) without_kek: bool,
-    /// Whether it does that by itself.
+    /// Whether the router re-registers automatically after its KEK is deleted.
     pub(crate) comes_back: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The files that key server processes start with.
+//! Writes the configuration and credential files for key server processes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -9,18 +9,19 @@ use crate::support::cluster::{Authority, PATIENT};
 use crate::support::ports::Ports;
 
 impl Processes {
-    /// Writes the files of `count` key servers and starts none.
+    /// Writes the files for `count` key servers without starting them.
     pub(crate) fn prepare(count: usize) -> Self {
         Self::prepare_as(count, false)
     }
 
-    /// The same with files that leave to the environment what differs between replicas, and that
-    /// call the others by name.
+    /// Writes StatefulSet-style files for `count` key servers. Per-replica settings come from the
+    /// environment, and peers are addressed by host name.
     pub(crate) fn prepare_shared(count: usize) -> Self {
         Self::prepare_as(count, true)
     }
 
-    /// Writes the files of one key server that members reach at the registered ports of `address`.
+    /// Writes the files for one key server that listens on the standard ports 848 and 4500 of
+    /// `address`.
     pub(crate) fn prepare_at_registered_ports(address: Ipv4Addr) -> Self {
         let mut processes = Self::prepare(1);
         processes.ike = vec![SocketAddr::from((address, 848))];
@@ -40,7 +41,8 @@ impl Processes {
             metrics: addresses.split_off(count * 2),
             admins: addresses.split_off(count),
             peers: addresses,
-            // One port for all, as members expect, so each has an address of its own.
+            // Members expect all key servers to use the same port, so give each key server its own
+            // address.
             ike: (1..=count)
                 .map(|last| SocketAddr::from(([127, 0, 1, u8::try_from(last).expect("few")], port)))
                 .collect(),
@@ -67,7 +69,8 @@ impl Processes {
         processes
     }
 
-    /// Names `count` key servers in the file of key server `index`, as it may run now.
+    /// Rewrites the configuration of key server `index`, which may be running, to list `count` key
+    /// servers.
     pub(crate) fn name(&mut self, index: usize, count: usize) {
         self.named = count;
         let text = self.text(index);
@@ -79,7 +82,7 @@ impl Processes {
         std::fs::write(self.configuration(index), self.text(index)).expect("written");
     }
 
-    /// Issues the certificate of key server `index` again; its DER.
+    /// Reissues the certificate of key server `index` and returns it in DER form.
     pub(crate) fn issue(&self, index: usize) -> Vec<u8> {
         let files = self.authority.issue(&format!("ks-{index}"));
         let certificate = rustls_pki_types::CertificateDer::from_pem_file(files.certificate);

@@ -1,4 +1,4 @@
-//! Starts all key servers of a test, and looks into their memory.
+//! Helpers that start all key servers of a test and search their memory.
 
 use super::Processes;
 
@@ -14,7 +14,7 @@ impl Processes {
         self
     }
 
-    /// How often `octets` are in the memory of key server `index`. Only root may look.
+    /// Counts the occurrences of `bytes` in the memory of key server `index`. Requires root.
     pub(crate) fn copies(&self, index: usize, octets: &[u8]) -> usize {
         let child = self.children[index].as_ref().expect("it runs");
         processes::copies_in_memory(child.id(), octets).expect("its memory")

@@ -1,4 +1,4 @@
-//! Waits for groups, pods and migrations, and prints how far they are.
+//! Waits for groups, pods and migrations, and prints their progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,13 +19,13 @@ use crate::cluster::table::{items, text};
 use crate::command::Failure;
 use crate::command::delivery::POLL_INTERVAL;
 
-/// How often the commands print what a migration waits for.
+/// Interval between messages that report what is blocking a migration.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
 
-/// `Err` describes what is still missing.
+/// The result of a readiness check. `Err` describes what is still pending.
 type Progress = Result<(), String>;
 
-/// Prints each new state until `check` succeeds. Returns `false` at the deadline.
+/// Polls `check` until it succeeds, printing each state change. Returns `false` on timeout.
 pub(super) async fn wait(
     what: &str,
     deadline: Instant,
@@ -49,7 +49,8 @@ pub(super) async fn wait(
     Ok(true)
 }
 
-/// Prints each new step of the namespaces' migrations until all are complete. Returns `false` after a rollback or at the deadline.
+/// Waits for the namespaces' migrations to complete, printing each new step. Returns `false` on
+/// rollback or timeout.
 pub(super) async fn migrated(
     to: &Connection,
     namespaces: &BTreeSet<String>,
@@ -115,7 +116,7 @@ pub(super) fn condition(status: &Value, kind: &str) -> Progress {
     let found = conditions
         .find(|it| it["type"] == kind)
         .ok_or("waiting for the operator")?;
-    // Pods in the network of their node can never be members, and do not keep the others from it.
+    // `hostNetwork` pods can never be members, so they must not block the other pods.
     if found["status"] == "True" || found["reason"] == "HostNetwork" {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Lists the pods of a namespace that can be members, and restarts their workloads.
+//! Lists the pods of a namespace that are eligible for membership, and restarts their workloads.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,8 @@ use crate::command::Failure;
 /// The annotation that `kubectl rollout restart` sets.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// Returns the pods of a namespace that can be members. Terminating pods count, because they still send.
+/// Lists the pods of a namespace that can be members. Includes terminating pods, because they still
+/// send traffic.
 pub(super) async fn pods(there: &Connection) -> Result<Vec<Pod>, ClusterError> {
     let mut pods: Vec<Pod> = there.list(None, "list pods").await?;
     let has_own_network = |pod: &Pod| {
@@ -57,7 +58,7 @@ pub(super) fn recreate_hint(pod: &Pod) -> String {
     )
 }
 
-/// Restarts the Deployments, StatefulSets and DaemonSets that have a pod for which `needs_restart` holds.
+/// Restarts each Deployment, StatefulSet and DaemonSet that has a pod matching `needs_restart`.
 pub(super) async fn restart(
     there: &Connection,
     needs_restart: impl Fn(&Pod) -> bool,

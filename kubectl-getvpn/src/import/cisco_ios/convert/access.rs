@@ -1,4 +1,4 @@
-//! Who may join: authentication, identity and authorization.
+//! Converts a group's access control: authentication, identity type and authorization.
 
 use std::collections::BTreeSet;
 
@@ -10,26 +10,26 @@ use crate::import::cisco_ios::device::{AccessList, CryptoIdentity};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
-/// Most entries of a list of addresses or subjects.
+/// Maximum number of addresses or subjects in an authorization list.
 pub(super) const MOST: usize = 64;
 const LONGEST_SUBJECT: usize = 256;
-/// Said wherever authorization is lost.
+/// Warning appended to each note about an authorization setting that could not be converted.
 const OPEN: &str = "everyone who is authenticated may join the result";
 
 pub(super) struct Access {
     pub(super) authentication: Node,
-    /// `identity`, when it is not the default.
+    /// The group's `identity` field, or `None` for the default.
     pub(super) identity: Option<&'static str>,
     pub(super) authorization: Option<Node>,
 }
 
-/// `authentication` of the group of this name, with pre-shared keys.
+/// Builds the `authentication` field for a group that uses pre-shared keys.
 pub(super) fn by_pre_shared_key(group: &str) -> Node {
     let secret = Node::named(format!("{group}-psk"));
     mode("PreSharedKey").with("preSharedKeySecretRef", secret)
 }
 
-/// `authorization` of members with pre-shared keys that register from these prefixes.
+/// Builds an `authorization` field that accepts pre-shared key members registering from `nets`.
 pub(super) fn by_addresses(nets: &[IpNet]) -> Node {
     let addresses = Node::texts(nets.iter().map(ToString::to_string));
     mode("PreSharedKey").with("addresses", addresses)
@@ -39,7 +39,7 @@ fn mode(mode: &str) -> Node {
     Node::fields().with("mode", mode)
 }
 
-/// Decides from the key server's configuration.
+/// Derives a group's access control from its first key server's configuration.
 pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
     let (device, _, server) = plan.first();
     let ike = &device.ike;
@@ -48,7 +48,8 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
         .iter()
         .filter_map(|policy| Some((policy.line, policy.pre_shared?)))
         .collect();
-    // With G-IKEv2 the policies of ISAKMP are for the key servers among themselves.
+    // With G-IKEv2, the IKEv2 profile takes precedence, because ISAKMP policies then apply only
+    // between key servers.
     let profile = server.ikev2_profile.as_ref();
     let by_profile = profile.and_then(|name| ike.profiles.get(name).copied());
     let pre_shared = by_profile.unwrap_or_else(|| {
@@ -107,7 +108,8 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
     }
 }
 
-/// `identity` and `authorization` for the `crypto identity` of this name, or why there are none.
+/// Converts a `crypto identity` to the `identity` and `authorization` fields, or returns the reason
+/// why it cannot be converted.
 fn by_identity(
     found: Option<&CryptoIdentity>,
     name: &str,
@@ -129,7 +131,8 @@ fn by_identity(
     }
 }
 
-/// `authorization` for the access list of this name, or why there is none.
+/// Converts an access list to the `authorization` field, or returns the reason why it cannot be
+/// converted.
 fn by_list(list: Option<&AccessList>, name: &str, pre_shared: bool) -> Result<Node, String> {
     let missing = || format!("there is no access list `{name}` in this configuration");
     let nets = allowed(list.ok_or_else(missing)?);
@@ -144,7 +147,8 @@ fn by_list(list: Option<&AccessList>, name: &str, pre_shared: bool) -> Result<No
     }
 }
 
-/// The addresses a list permits: those of each `permit` without those of every `deny` in front of it.
+/// Returns the source prefixes that an ACL permits: each `permit` entry minus all preceding `deny`
+/// entries.
 pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
     let mut denied: Vec<IpNet> = Vec::new();
     let mut allowed: Vec<IpNet> = Vec::new();
@@ -153,7 +157,8 @@ pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
             denied.extend(&entry.source.nets);
             continue;
         }
-        // A condition would let fewer in.
+        // Skip entries with conditions or unparsed parts, because ignoring those would authorize
+        // too many members.
         if !entry.conditions.is_empty() || entry.unread.is_some() {
             continue;
         }
@@ -175,8 +180,8 @@ pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
     IpNet::aggregate(&allowed)
 }
 
-/// Patterns of subjects that have all of the attributes, in this order. `None` when there is none, or when there would
-/// be too many patterns.
+/// Returns patterns that match subjects containing all of the identity's attributes, in order.
+/// Returns `None` if there are no attributes or the patterns exceed the limits.
 fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
     let written = identity.attributes.iter();
     let attributes: Vec<String> = written
@@ -184,7 +189,7 @@ fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
         .map(|(name, value)| format!("{}={}", name.trim().to_ascii_uppercase(), value.trim()))
         .collect();
     let (first, rest) = attributes.split_first()?;
-    // A `*` between commas must not reach into a value: `OU=A` is not `OU=AB`.
+    // Delimit each `*` with commas so that it cannot extend a value: `OU=A` must not match `OU=AB`.
     let mut patterns = vec![first.clone(), format!("*,{first}")];
     for attribute in rest {
         let longer = |pattern| [",", ",*,"].map(|gap| format!("{pattern}{gap}{attribute}"));

@@ -1,4 +1,4 @@
-//! `sa ipsec` of a key server as SecurityAssociations.
+//! Converts a key server's `sa ipsec` blocks to SecurityAssociations.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::{self, Role};
 use crate::import::yaml::Node;
 
-/// Rules that are kept as they were written; neighbouring prefixes of longer lists are joined.
+/// Rule count above which adjacent prefixes are aggregated. Shorter ACLs are kept as written.
 const MOST_WRITTEN_OUT: usize = operator_core::group::MOST_PERMITS;
-/// Distance of the numbers of associations.
+/// Multiplier from an `sa ipsec` number to the SecurityAssociation's `order`.
 const STEP: u32 = 100;
-/// Largest `order`.
+/// Maximum value of a SecurityAssociation's `order`.
 const LARGEST_ORDER: u32 = 10_000;
 
-/// The SecurityAssociations of a group.
+/// Builds the SecurityAssociations of a group.
 pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
     let (device, group, server) = plan.first();
     let mut nodes = Vec::new();
@@ -87,7 +87,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
     nodes
 }
 
-/// The rules of all lists of an association, and a name for them.
+/// Returns a rule name prefix and the rules of all ACLs of an `sa ipsec` block.
 fn group_rules(
     device: &Device,
     association: &Association,
@@ -109,7 +109,7 @@ fn group_rules(
             }
         }
     }
-    // The name of a rule must begin with a letter; those of most lists are numbers.
+    // Rule names must start with a letter, but most ACLs are numbered.
     let name = match names.as_slice() {
         [only] if only.starts_with(|c: char| c.is_ascii_digit()) => format!("acl-{only}"),
         [] => "acl".to_owned(),
@@ -121,7 +121,7 @@ fn group_rules(
     (name, rules::joined(expanded, device.source, notes))
 }
 
-/// A place in the order that is not taken.
+/// Allocates an unused `order` value, starting from the value derived from the `sa ipsec` number.
 fn order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     let wanted = number.saturating_mul(STEP).clamp(STEP, LARGEST_ORDER);
     let order = (wanted..=LARGEST_ORDER)
@@ -153,17 +153,18 @@ fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) ->
     }
 }
 
-/// How an association is protected against replays.
+/// Returns the effective anti-replay mode of an `sa ipsec` block.
 pub(super) fn replay(device: &Device, association: &Association) -> Replay {
     association.replay.unwrap_or(if device.replay_disabled {
         Replay::Disabled
     } else {
-        // What IOS does when nothing is said.
+        // Counter-based anti-replay is the IOS default.
         Replay::Counter
     })
 }
 
-/// The transform set of an association, or the line where the way to it ends, and why.
+/// Looks up the transform set of an `sa ipsec` block through its IPsec profile. On failure, returns
+/// the line of the broken reference and the reason.
 fn transform_set<'a>(
     device: &'a Device,
     association: &Association,
@@ -182,7 +183,7 @@ fn transform_set<'a>(
         .ok_or((profile.line, why))
 }
 
-/// The cipher of an association's transform set. Everything becomes a cipher that encrypts and authenticates.
+/// Maps the transform set of an `sa ipsec` block to a cipher. The result is always an AEAD cipher.
 pub(super) fn encryption(
     device: &Device,
     association: &Association,

@@ -1,4 +1,4 @@
-//! What gateways and VMs beside the routers leave unencrypted.
+//! Builds the `bypass` list of gateways and VMs that share a group with routers.
 
 use crate::import::cisco_ios::convert::Plan;
 use crate::import::cisco_ios::convert::rules;
@@ -9,8 +9,11 @@ use crate::import::yaml::Node;
 
 pub(super) const MOST_FLOWS: usize = 64;
 
-/// `bypass` of a member of `plan`: the flows of its `own` list, then the exemptions of the group, as a router has them. It comes
-/// before all groups of the `member`, so it may hold nothing that another one encrypts.
+/// Builds `bypass` for a member of `plan`: its `local` flows followed by the group's exemptions, in
+/// the same order as on a router.
+///
+/// `bypass` takes precedence over all of the member's groups, so flows that another group encrypts
+/// are omitted.
 pub(super) fn bypass(
     plan: &Plan<'_>,
     plans: &[Plan<'_>],

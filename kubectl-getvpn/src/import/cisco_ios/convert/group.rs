@@ -1,4 +1,4 @@
-//! A group and its key servers as a GetVpnGroup.
+//! Converts an IOS group and its key servers to a GetVpnGroup.
 
 use std::net::IpAddr;
 
@@ -9,10 +9,10 @@ use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, Server};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
-/// Most key servers of a group.
+/// Maximum number of key servers in a group.
 pub(super) const MOST_KEY_SERVERS: usize = 8;
 
-/// An object of ours.
+/// Builds a getvpn resource with the given kind, name and spec.
 pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
     Node::fields()
         .with("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
@@ -21,7 +21,8 @@ pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
         .with("spec", spec)
 }
 
-/// Addresses of the key servers by ordinal: the first configuration's own, then its peers.
+/// Returns the key server addresses by ordinal: the first configuration's local address, followed
+/// by its peers.
 pub(super) fn addresses(plan: &Plan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
     let (device, group, server) = plan.first();
     let mut addresses = vec![server.address];
@@ -71,7 +72,7 @@ pub(super) fn node(plan: &Plan<'_>, devices: &[Device], notes: &mut Notes) -> No
     object("GetVpnGroup", &plan.name, spec)
 }
 
-/// The number that a group has here. Numbers have 31 bits.
+/// Converts an IOS group identity to a 31-bit `groupID`.
 pub(super) fn number(identity: GroupIdentity) -> u32 {
     let number = match identity {
         GroupIdentity::Number(number) => number,
@@ -80,7 +81,7 @@ pub(super) fn number(identity: GroupIdentity) -> u32 {
     number & 0x7fff_ffff
 }
 
-/// The first fields of the `spec`: number, description and direction.
+/// Builds the first fields of the `spec`: `groupID`, `description` and `direction`.
 pub(super) fn begun(plan: &Plan<'_>, notes: &mut Notes) -> Node {
     let (device, group, server) = plan.first();
     let what = match plan.identity {
@@ -104,7 +105,7 @@ pub(super) fn begun(plan: &Plan<'_>, notes: &mut Notes) -> Node {
         .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
 }
 
-/// `traffic` with the lifetimes that were set.
+/// Adds the configured traffic key lifetimes to a `traffic` node.
 pub(super) fn traffic(node: Node, timing: &Timing) -> Node {
     node.with_some("lifetimeSeconds", timing.traffic_seconds)
         .with_some("lifetimeKilobytes", timing.traffic_kilobytes)
@@ -185,7 +186,8 @@ pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &m
         .with_some("retransmit", retransmit)
 }
 
-/// Where rekeys are multicast to; on IOS that is what happens unless `rekey transport unicast` is set.
+/// Builds the `rekey.multicast` field, or returns `None` for unicast rekeys. IOS uses multicast
+/// unless `rekey transport unicast` is set.
 fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node> {
     let mut changed = |line, message: &str| {
         notes.add(device.source, line, Weight::Changed, message);

@@ -1,4 +1,4 @@
-//! Crypto maps of a member as GroupMembers.
+//! Converts a member's crypto maps to GroupMembers.
 
 use super::Plan;
 use super::bypass::{MOST_FLOWS, bypass};
@@ -10,10 +10,11 @@ use crate::import::cisco_ios::rule::{self, Role, Rule};
 use crate::import::cisco_ios::running::interface_name;
 use crate::import::yaml::Node;
 
-/// Most interfaces, and most flows of a list.
+/// Maximum number of interfaces per member, and of flows per flow list.
 const MOST_INTERFACES: usize = 8;
 
-/// The GroupMembers of a device: one for each group that a crypto map on an interface joins.
+/// Builds one GroupMember for each group that the device joins through a crypto map on an
+/// interface.
 pub(super) fn nodes(
     device: &Device,
     plans: &[Plan<'_>],
@@ -147,7 +148,7 @@ fn member(
     Some(super::group::object("GroupMember", &name, spec))
 }
 
-/// The interface that a member is told to register from, and the line that says so.
+/// Returns the line number and name of a member's configured registration interface.
 pub(super) fn registration_interface(
     device: &Device,
     group: &Group,
@@ -213,7 +214,7 @@ fn interface_fields(
         .with_some("localInterface", local)
 }
 
-/// The flows that a list leaves unencrypted.
+/// Returns the flows that a member's ACL leaves unencrypted.
 fn clear_rules(
     device: &Device,
     list: Option<&(usize, String)>,
@@ -241,7 +242,7 @@ fn clear_rules(
     flows
 }
 
-/// The flows that a list leaves unencrypted, as nodes.
+/// Builds the YAML list of the flows that a member's ACL leaves unencrypted.
 fn flows(
     device: &Device,
     list: Option<&(usize, String)>,
@@ -258,7 +259,7 @@ fn flows(
     rules::flow_nodes(&name, &flows)
 }
 
-/// What happens without keys.
+/// Returns the `failureMode` and `failClosed` fields, which apply while the member has no keys.
 fn failure(
     device: &Device,
     map: &CryptoMap,
@@ -273,7 +274,8 @@ fn failure(
                 let message = "without keys nothing goes unencrypted but registration itself; see to it that the host can still be reached";
                 notes.add(device.source, fail_close.line, Weight::Hint, message);
             }
-            // IOS compares the fail-close list whatever the member's own list says.
+            // Without keys, IOS applies only the fail-close ACL and ignores the local ACL, so
+            // exclude `bypass`.
             let local = has_bypass.then_some("Exclude");
             let node = Node::fields()
                 .with_some("allowClear", allow)
@@ -295,7 +297,7 @@ fn failure(
     }
 }
 
-/// The order of a member's key servers, when it is not that of the group.
+/// Builds `keyServerOrder` if the member lists its key servers in a different order than the group.
 fn key_server_order(
     device: &Device,
     group: &Group,

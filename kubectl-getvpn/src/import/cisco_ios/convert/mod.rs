@@ -1,4 +1,4 @@
-//! Devices to resources.
+//! Converts parsed IOS devices to getvpn resources.
 
 mod access;
 mod association;
@@ -23,23 +23,23 @@ use super::note::{Note, Notes, Weight};
 use crate::import::yaml::Node;
 use name::Names;
 
-/// A group of which at least one key server's configuration is here.
+/// The conversion plan for a group with at least one key server configuration in the input.
 struct Plan<'a> {
     /// Name of the GetVpnGroup.
     name: String,
     identity: GroupIdentity,
-    /// Its key servers' configurations; the first one gives the policy.
+    /// The configurations of the group's key servers. The first entry provides the policy.
     servers: Vec<(&'a Device, &'a Group, &'a Server)>,
-    /// Addresses of the key servers by ordinal, as far as they are known.
+    /// Key server addresses by ordinal; `None` if unknown.
     addresses: Vec<Option<IpAddr>>,
-    /// Its lists as GDOI can say them, when routers are to join it.
+    /// The group's ACLs in a form that GDOI can express. Set only if routers will join the group.
     split: Option<routers::Split>,
 }
 
 impl<'a> Plan<'a> {
-    /// The key server that gives the policy.
+    /// Returns the first key server, whose configuration provides the group's policy.
     fn first(&self) -> (&'a Device, &'a Group, &'a Server) {
-        // A plan is made with it.
+        // A plan is always created with one key server, so the index is valid.
         self.servers[0]
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
     objects
 }
 
-/// The groups, each with all of its key servers.
+/// Builds one plan per group identity, collecting all of that group's key servers.
 fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
     let mut plans: Vec<Plan<'a>> = Vec::new();
     let mut names = Names::default();
@@ -103,7 +103,8 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
     plans
 }
 
-/// What the operator would say about the result.
+/// Runs the operator's validation on the generated resources, and returns its rejections and
+/// warnings as notes.
 pub(super) fn judged(import: &Import) -> Vec<Note> {
     let note = |weight, message: String| Note {
         source: "result".to_owned(),
@@ -125,7 +126,8 @@ pub(super) fn judged(import: &Import) -> Vec<Note> {
     );
     let mut notes: Vec<Note> = judgement
         .rejections()
-        // Members whose key servers are in another configuration are no mistake.
+        // A missing group is not an error, because its key server configuration may be imported
+        // separately.
         .filter(|rejection| rejection.reason != Reason::GroupNotFound)
         .map(|rejection| note(Weight::Lost, format!("the operator refuses {rejection}")))
         .collect();

@@ -1,16 +1,16 @@
-//! Names that Kubernetes takes.
+//! Generates valid, unique Kubernetes names.
 
 use std::collections::BTreeSet;
 
-/// Names given out so far.
+/// Allocator that tracks the names already in use.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     used: BTreeSet<String>,
 }
 
 impl Names {
-    /// A name like `wanted` that nothing else has: lower-case letters, digits and `-`, a letter first, at most `longest`
-    /// characters.
+    /// Returns an unused name derived from `desired`. The name starts with a letter, contains only
+    /// lower-case letters, digits and `-`, and has at most `max_len` characters.
     pub(super) fn unique(&mut self, wanted: &str, longest: usize) -> String {
         let base = name(wanted);
         let mut candidate = shortened(&base, longest);
@@ -25,7 +25,8 @@ impl Names {
     }
 }
 
-/// The nearest name of letters, digits and `-` that begins with a letter.
+/// Converts `text` to a name that starts with a letter and contains only lower-case letters, digits
+/// and `-`.
 pub(super) fn name(text: &str) -> String {
     let mut name = String::new();
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! The rules of an access list in portions that fit one SecurityAssociation each.
+//! Splits the rules of an ACL into batches that each fit in one SecurityAssociation.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,13 @@ use ipnet::IpNet;
 use super::rules::GroupRule;
 use crate::import::cisco_ios::rule::Rule;
 
-/// Rules one object may have, less one for the rule that keeps multicast rekeys unencrypted.
+/// Maximum number of rules per SecurityAssociation, reserving one for the rule that exempts
+/// multicast rekeys.
 const MOST_RULES: usize = crds::policy::MOST_RULES - 1;
-/// A protocol number for experiments (RFC 3692): no list has an entry for it.
+/// An experimental protocol number (RFC 3692), which ACLs are not expected to use.
 const UNUSED_PROTOCOL: u8 = 253;
 
-/// What a group has room for.
+/// A group's remaining capacity for permit rules, SAs and policy entries.
 #[derive(Debug)]
 pub(super) struct Room {
     permits: usize,
@@ -21,17 +22,17 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// All that a group may have.
+    /// Returns the full budget of an empty group.
     pub(super) const fn of_a_group() -> Self {
         Self {
             permits: operator_core::group::MOST_PERMITS,
             associations: operator_core::group::MOST_SECURITY_ASSOCIATIONS,
-            // One for multicast rekeys.
+            // Reserve one entry for the multicast rekey exemption.
             entries: crds::policy::MOST_ENTRIES - 1,
         }
     }
 
-    /// Takes the room of a rule, if there is as much.
+    /// Deducts `rule` from the budget. Returns `None` if the rule does not fit.
     fn take(&mut self, rule: &GroupRule) -> Option<()> {
         let ranges = |ports: &[(u16, u16)]| ports.len().max(1);
         let pairs = ranges(&rule.rule.source_ports) * ranges(&rule.rule.destination_ports);
@@ -46,9 +47,11 @@ impl Room {
     }
 }
 
-/// Rules in portions that fit an object, each with at least one that permits, and the lines for which the group has no
-/// room. Rules of a portion that only denies get one more: a few packets of an entry that permits further on, which are
-/// encrypted either way.
+/// Splits rules into batches that each fit in one SecurityAssociation. Also returns the line
+/// numbers of rules that exceed the group's budget.
+///
+/// Every batch needs a permit rule. A deny-only batch gets a narrow filler rule for packets that
+/// another permit entry encrypts anyway.
 pub(super) fn portions(
     rules: Vec<GroupRule>,
     room: &mut Room,
@@ -94,7 +97,7 @@ pub(super) fn portions(
     (portions, left_out)
 }
 
-/// A rule for packets from one host to itself or another that some entry permits and none denies.
+/// Finds a host-to-host permit rule whose packets are permitted by some entry and denied by none.
 fn few_packets(all: &[Rule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
@@ -121,7 +124,7 @@ fn few_packets(all: &[Rule]) -> Option<GroupRule> {
     })
 }
 
-/// A few hosts of a prefix, from its end.
+/// Returns up to 12 host addresses in `net`, starting with its last address.
 fn hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
     let last = IpNet::from(net.broadcast());
     let halves = (net.prefix_len()..net.max_prefix_len())
@@ -130,7 +133,8 @@ fn hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
     std::iter::once(last).chain(halves).take(12)
 }
 
-/// The same rules in fewer: neighbouring prefixes of entries that follow each other, with the same action, become one.
+/// Reduces the number of rules by aggregating adjacent prefixes within each run of entries with the
+/// same action.
 pub(super) fn summarised(rules: Vec<Rule>) -> Vec<Rule> {
     rules
         .chunk_by(|one, other| one.permit == other.permit)
@@ -141,9 +145,9 @@ pub(super) fn summarised(rules: Vec<Rule>) -> Vec<Rule> {
         .collect()
 }
 
-/// Joins rules that differ in one end only.
+/// Merges rules that differ only in the prefix (source or destination) selected by `side`.
 fn joined(rules: &[Rule], end: fn(&mut Rule) -> &mut IpNet) -> Vec<Rule> {
-    /// Place of the first rule, and the ends in which the rules differ.
+    /// The index of the first rule in a mergeable set, and each rule with its differing prefix.
     type Group<'a> = (usize, Vec<(IpNet, &'a Rule)>);
     let mut groups: BTreeMap<String, Group<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {

@@ -1,16 +1,17 @@
-//! IKE policies as the proposals and lifetimes of registration.
+//! Converts IKE policies to registration proposals and lifetimes.
 
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
-/// Limits of lifetimes in seconds; those of a single key server are not shorter than a minute.
+/// Minimum and maximum registration SA lifetime in seconds. The one-minute minimum also applies to
+/// a single key server.
 const SECONDS: (i64, i64) = (60, 86_400);
 const DEFAULT_KEY_SERVER: i64 = 86_400;
 const DEFAULT_MEMBER: i64 = 3_600;
 const MOST_PROPOSALS: usize = 8;
 
-/// `registration`, when something about it is not the default.
+/// Builds the `registration` field, or returns `None` if all its settings are defaults.
 pub(super) fn node(
     device: &Device,
     members: &[&Device],
@@ -41,7 +42,8 @@ pub(super) fn node(
         .unless_empty()
 }
 
-/// The policies that have a counterpart. Without any, the defaults hold, which are stronger.
+/// Converts the IKE policies that have a supported equivalent. If none has, the stronger default
+/// proposals apply.
 fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
     let mut proposals: Vec<(&'static str, &'static str)> = Vec::new();
     for policy in &device.ike.policies {

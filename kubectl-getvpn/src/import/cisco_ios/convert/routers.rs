@@ -1,4 +1,5 @@
-//! Groups that the routers themselves can join, by GDOI, and what must change on the routers.
+//! Builds groups that the existing routers can join over GDOI, and the configuration changes for
+//! those routers.
 
 mod changes;
 mod commands;
@@ -17,20 +18,20 @@ use crate::import::yaml::Node;
 pub use commands::Commands;
 pub(super) use split::Split;
 
-/// What no configuration says.
+/// Addresses given on the command line because no input configuration contains them.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses {
     /// The new key servers, in the order in which routers try them.
     pub key_servers: Vec<Ipv4Addr>,
-    /// Routers whose configurations are not there.
+    /// Addresses of routers whose configurations are not in the input.
     pub routers: Vec<Ipv4Addr>,
 }
 
 impl Addresses {
-    /// Checks that each is the address of one host, and of no other one.
+    /// Checks the number of key servers, and that all addresses are distinct unicast addresses.
     ///
     /// # Errors
-    /// What is wrong, and the remedy.
+    /// Returns a message that describes the problem and how to fix it.
     pub fn check(&self) -> Result<(), String> {
         let count = self.key_servers.len();
         if !(1..=MOST_KEY_SERVERS).contains(&count) {
@@ -55,20 +56,21 @@ impl Addresses {
     }
 }
 
-/// A router that is to join.
+/// A router to migrate to the new key servers.
 #[derive(Clone, Debug)]
 pub struct Router {
-    /// Lower-case letters, digits and `-`; no other router has it.
+    /// Unique name of the router, consisting of lower-case letters, digits and `-`.
     pub name: String,
-    /// Where it may register from; empty when that is not known.
+    /// Source addresses from which the router may register; empty if unknown.
     pub addresses: Vec<Ipv4Addr>,
-    /// What moves it to the new key servers.
+    /// Commands that move the router to the new key servers.
     pub over: Commands,
-    /// What moves it back.
+    /// Commands that move the router back to the old key servers.
     pub back: Commands,
 }
 
-/// The resources and the routers. They are of no use when `notes` has obstacles afterwards.
+/// Builds the resources and the routers' commands. The result must be discarded if `notes` contains
+/// blockers afterwards.
 pub(in crate::import::cisco_ios) fn objects(
     devices: &[Device],
     addresses: &Addresses,
@@ -115,7 +117,8 @@ pub(in crate::import::cisco_ios) fn objects(
     (objects, routers.collect())
 }
 
-/// A router has one key for an address: the new one would replace the one that the way back needs.
+/// Rejects new key servers that reuse an old key server's address. A router stores one pre-shared
+/// key per address, so the new key would overwrite the key needed for rollback.
 fn keep_apart(plan: &Plan<'_>, addresses: &Addresses, notes: &mut Notes) {
     let (device, _, server) = plan.first();
     for address in &addresses.key_servers {

@@ -1,4 +1,4 @@
-//! Rules of a key server's lists, and the flows that a member's lists leave unencrypted.
+//! Converts key server ACLs to group rules, and member ACLs to plaintext flows.
 
 use ipnet::IpNet;
 use operator_core::flow::port_words;
@@ -9,27 +9,27 @@ use crate::import::cisco_ios::port::{TCP, UDP};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
 
-/// A rule of a security association, and whether the way back is added by itself.
+/// A SecurityAssociation rule, and whether it is mirrored automatically.
 pub(super) struct GroupRule {
     pub(super) rule: Rule,
-    /// `mirror: Disabled`.
+    /// Whether the rule is written with `mirror: Disabled`.
     pub(super) one_way: bool,
 }
 
 impl GroupRule {
-    /// The rule without its way back.
+    /// Wraps a rule without adding its reverse direction.
     pub(super) fn alone(rule: Rule) -> Self {
         let one_way = rule.has_way_back();
         Self { rule, one_way }
     }
 
-    /// Rules the key servers will make of it.
+    /// Returns the number of policy rules that this rule expands to, including its mirror.
     pub(super) fn size(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.has_way_back())
     }
 }
 
-/// Joins each rule with its way back where these follow one another, and says where there is no way back.
+/// Merges adjacent rules that mirror each other. Adds a note for each rule that has no mirror.
 pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
     let mut joined: Vec<GroupRule> = Vec::new();
@@ -57,8 +57,8 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
     joined
 }
 
-/// The flows that a member's list leaves unencrypted. On IOS `deny` is what lets packets go unencrypted, and `permit` holds
-/// them back; a flow that an earlier `permit` cuts into is left out.
+/// Returns the flows that a member's ACL leaves unencrypted. On IOS, `deny` allows plaintext and
+/// `permit` blocks it. A flow that overlaps an earlier `permit` is omitted.
 pub(super) fn clear_flows(
     rules: Vec<Rule>,
     fail_close: bool,
@@ -106,7 +106,8 @@ pub(super) fn clear_flows(
     flows
 }
 
-/// What a rule and a flow have in common. `any` is written as a network: it is of one IP version.
+/// Adds the selector fields that rules and flows share. `any` is written as a `/0` prefix, because
+/// it applies to one IP version only.
 fn common(node: Node, rule: &Rule) -> Node {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
     let (word, number) = protocol(rule.protocol, ipv6);
@@ -119,7 +120,7 @@ fn common(node: Node, rule: &Rule) -> Node {
         .with_some("destinationPorts", ports(&rule.destination_ports))
 }
 
-/// The word for a protocol, or its number when it has none.
+/// Returns the `protocol` name, or the `protocolNumber` if the protocol has no name.
 fn protocol(number: Option<u8>, ipv6: bool) -> (Option<&'static str>, Option<u8>) {
     match number {
         None => (None, None),
@@ -138,7 +139,7 @@ fn comment(rule: &Rule) -> String {
     format!("line {}: {}", rule.line, rule.text)
 }
 
-/// A name for a rule: its list, and its number there.
+/// Builds a unique rule name from the ACL name and the entry's sequence number.
 fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut Names) -> String {
     let own = rule.sequence.and_then(|it| usize::try_from(it).ok());
     let number = own.unwrap_or(index.saturating_add(1).saturating_mul(10));
@@ -146,7 +147,7 @@ fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut Names) -> String
     names.unique(&format!("{list}-{number}"), 63)
 }
 
-/// Rules of a security association.
+/// Builds the `rules` list of a SecurityAssociation.
 pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Node {
     let mut names = Names::default();
     Node::list(rules.iter().enumerate().map(|(index, it)| {
@@ -158,7 +159,7 @@ pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Node {
     }))
 }
 
-/// Flows of a member, if there are any.
+/// Builds a GroupMember flow list, or returns `None` if `flows` is empty.
 pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Option<Node> {
     let mut names = Names::default();
     let nodes = flows.iter().enumerate().map(|(index, rule)| {

@@ -1,9 +1,10 @@
-//! Lifetimes, lead time and repetitions that keep the rules between them.
+//! Converts key lifetimes, rekey lead time and retransmission settings, adjusting them to be
+//! mutually consistent.
 
 use crate::import::cisco_ios::device::{Association, Device, Lifetimes, Server};
 use crate::import::cisco_ios::note::{Notes, Weight};
 
-/// What notes call a field, and its least and greatest value.
+/// A setting's description for notes, and its minimum and maximum values.
 type Limits = (&'static str, i64, i64);
 
 const TRAFFIC_SECONDS: Limits = ("a lifetime", 120, 86_400);
@@ -12,28 +13,29 @@ const KILOBYTES: Limits = ("a volume", 2_560, 4_294_967_295);
 const PERIOD_SECONDS: Limits = ("a period of repetitions", 10, 60);
 const ATTEMPTS: Limits = ("a number of repetitions", 0, 10);
 const SHORTEST_LEAD: i64 = 10;
-/// What holds when nothing is set.
+/// Defaults that apply when the corresponding fields are unset.
 const DEFAULT_LEAD: i64 = 120;
 const DEFAULT_TRAFFIC: i64 = 3_600;
 const DEFAULT_KEK: i64 = 86_400;
 
-/// What a group's times become.
+/// The converted lifetime and rekey timing settings of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Timing {
-    /// `traffic.lifetimeSeconds`, when it was set.
+    /// Value of `traffic.lifetimeSeconds`, if configured.
     pub(super) traffic_seconds: Option<i64>,
-    /// `traffic.lifetimeKilobytes`, when it was set.
+    /// Value of `traffic.lifetimeKilobytes`, if configured.
     pub(super) traffic_kilobytes: Option<i64>,
-    /// `rekey.kekLifetimeSeconds`, when it is not the default.
+    /// Value of `rekey.kekLifetimeSeconds`, or `None` for the default.
     pub(super) kek_seconds: Option<i64>,
-    /// `rekey.leadTimeSeconds`, when the default does not fit.
+    /// Value of `rekey.leadTimeSeconds`, if the default is too long for the traffic key lifetime.
     pub(super) lead_seconds: Option<i64>,
-    /// `rekey.retransmit`: attempts and period, when it was set.
+    /// Attempts and period for `rekey.retransmit`, if configured or adjusted.
     pub(super) retransmit: Option<(i64, i64)>,
 }
 
 impl Timing {
-    /// For a group without pre-staged keys: the lead time and both delays must fit into the shortest life of a traffic key.
+    /// Adjusts the lead time for a group without pre-staged keys. The lead time plus the activation
+    /// and deactivation delays must fit within the shortest traffic key lifetime.
     pub(super) fn without_prestaged_keys(
         mut self,
         device: &Device,
@@ -53,7 +55,7 @@ impl Timing {
     }
 }
 
-/// Puts a value into its limits, with a note when that changed it.
+/// Clamps a value to its limits, and adds a note if the value changed.
 fn limited((line, value): (usize, i64), limits: Limits, source: usize, notes: &mut Notes) -> i64 {
     let (what, least, most) = limits;
     let within = value.clamp(least, most);
@@ -64,7 +66,8 @@ fn limited((line, value): (usize, i64), limits: Limits, source: usize, notes: &m
     within
 }
 
-/// Seconds and kilobytes of the profile of an association, when it sets them.
+/// Returns the lifetimes in seconds and kilobytes that the IPsec profile of an `sa ipsec` block
+/// sets.
 pub(super) fn of_association(
     device: &Device,
     association: &Association,
@@ -76,7 +79,7 @@ pub(super) fn of_association(
     lifetimes(written, device.source, notes)
 }
 
-/// Seconds and kilobytes within their limits.
+/// Clamps the lifetimes in seconds and kilobytes to their limits.
 fn lifetimes(written: Lifetimes, source: usize, notes: &mut Notes) -> (Option<i64>, Option<i64>) {
     let seconds = |it| limited(it, TRAFFIC_SECONDS, source, notes);
     let seconds = written.seconds.map(seconds);
@@ -96,7 +99,7 @@ fn kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Not
     }
 }
 
-/// Decides the times of a group.
+/// Derives a group's timing settings from its key server's configuration.
 pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Timing {
     let source = device.source;
     let (traffic_seconds, traffic_kilobytes) = lifetimes(device.lifetimes, source, notes);
@@ -105,7 +108,8 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Tim
         .iter()
         .map(|association| of_association(device, association, notes).0)
         .collect();
-    // A default that no association uses takes no part, so it must not be longer than what they use.
+    // If every SA sets its own lifetime, the unused group default must not force a longer KEK
+    // lifetime.
     let unused = traffic_seconds.is_none() && !own.is_empty() && own.iter().all(Option::is_some);
     let longest_own = own.iter().flatten().copied().max();
     let (kek_line, rekey_seconds) = server.rekey_lifetime.unwrap_or((server.line, DEFAULT_KEK));

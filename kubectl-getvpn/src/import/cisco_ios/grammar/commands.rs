@@ -1,8 +1,9 @@
-//! The commands of each mode.
+//! Command patterns for each IOS configuration mode.
 
 use super::Mode;
 
-/// Commands of a mode: `*` is one word of any kind, `.` the end of the line; without it more may follow.
+/// The command patterns of a mode. `*` matches any one word and `.` matches the end of the line.
+/// Without `.`, more words may follow.
 pub(super) type Commands = &'static [&'static str];
 
 pub(super) const GLOBAL: Commands = &[
@@ -157,7 +158,8 @@ const INTERFACE: Commands = &[
     "shutdown",
 ];
 
-/// First words of other global commands: what follows them belongs to modes that have nothing to do with GET VPN.
+/// First keywords of global commands that are unrelated to GET VPN. The lines after such a command
+/// belong to unrelated modes.
 pub(super) const OTHERS: &str = "\
     aaa alias app-hosting appfw archive arp banner boot bridge call call-home card cdp cef chat-script \
     class-map clock cns config-register control-plane controller crypto device-tracking dial-peer dialer \
@@ -171,13 +173,13 @@ pub(super) const OTHERS: &str = "\
     switch system tacacs tacacs-server tclsh telemetry template tftp-server time-range track transceiver udld \
     upgrade username version virtual-service virtual-template vlan voice voice-card voice-port vpdn \
     vpdn-group vrf vstack vtp vty-async webvpn x25 xconnect zone zone-pair";
-/// Those of them that an interface knows too.
+/// The subset of `UNRELATED_KEYWORDS` that is also valid in interface mode.
 pub(super) const OF_INTERFACES: &str = "\
     arp bridge cdp crypto dialer dot1x ethernet frame-relay ip ipv6 isdn lldp logging mac mop mpls ntp \
     platform power ppp priority-list service snmp spanning-tree standby switch udld vrf xconnect zone";
 
 impl Mode {
-    /// What this mode knows.
+    /// Returns the command patterns of this mode.
     pub(super) fn commands(self) -> Commands {
         match self {
             Self::Global => GLOBAL,

@@ -1,4 +1,4 @@
-//! Access lists and object groups of networks.
+//! Parses access lists and object groups.
 
 use std::net::IpAddr;
 
@@ -11,8 +11,8 @@ use crate::import::cisco_ios::service;
 use crate::import::cisco_ios::statement::Statement;
 
 impl Reader<'_> {
-    /// `ip access-list extended NAME` and its like, with the entries below. Lists that nobody uses are in every configuration:
-    /// what is wrong with an entry is only said once the list is used.
+    /// Parses an ACL such as `ip access-list extended NAME` and its entries. Errors are stored and
+    /// reported only if the ACL is used, because most configurations contain unrelated ACLs.
     pub(super) fn access_list(&mut self, statement: &Statement) {
         let ipv6 = statement.is(0, "ipv6");
         let standard = statement.is(2, "standard");
@@ -37,7 +37,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `object-group service NAME`.
+    /// Parses an `object-group service NAME` block.
     pub(super) fn service_group(&mut self, statement: &Statement) {
         let groups = &mut self.device.service_groups;
         let group = groups.entry(statement.word(2).to_owned()).or_default();
@@ -55,7 +55,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `object-group network NAME`.
+    /// Parses an `object-group network NAME` block.
     pub(super) fn object_group(&mut self, statement: &Statement) {
         let (groups, name) = (&mut self.device.object_groups, statement.last());
         for line in statement.below.iter().filter(|it| !it.is(0, "description")) {
@@ -72,7 +72,7 @@ impl Reader<'_> {
     }
 }
 
-/// The prefixes in a line of an object group of networks.
+/// Parses one line of a network object group into prefixes.
 fn networks(line: &Statement) -> Option<Vec<IpNet>> {
     let net = match line.word(0).to_ascii_lowercase().as_str() {
         "range" => return address::range(line.parse(1)?, line.parse(2)?),

@@ -1,4 +1,4 @@
-//! `crypto gdoi group`, on a key server and on a member.
+//! Parses `crypto gdoi group` blocks of key servers and members.
 
 use super::Reader;
 use crate::import::cisco_ios::device::{Association, Group, GroupIdentity, Replay, Server};
@@ -7,7 +7,7 @@ use crate::import::cisco_ios::statement::Statement;
 const ONLY_GIKEV2: &str = "key servers speak G-IKEv2 (RFC 9838) only";
 
 impl Reader<'_> {
-    /// `crypto gdoi group [ipv6] NAME`.
+    /// Parses a `crypto gdoi group [ipv6] NAME` block.
     pub(super) fn group(&mut self, statement: &Statement) {
         let at = if statement.is(3, "ipv6") && statement.words.len() > 4 {
             4
@@ -38,7 +38,7 @@ impl Reader<'_> {
         {
             group.ties.push(line.text());
             if self.for_routers {
-                // The commands for the router replace it.
+                // No note is needed, because the generated router script replaces this command.
                 return;
             }
         }
@@ -81,7 +81,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `server local`.
+    /// Parses a `server local` block.
     fn server(&mut self, statement: &Statement) -> Server {
         let mut server = Server {
             line: statement.line,
@@ -148,7 +148,7 @@ impl Reader<'_> {
             }
             "retransmit" if let Some(period) = line.parse(2) => {
                 let number = line.find("number").and_then(|at| line.parse(at + 1));
-                // 2 is what IOS takes when the number is left out.
+                // IOS defaults to 2 retransmissions.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find("periodic").is_some() {
                     let why = "a rekey is not repeated for ever; silent members are asked and in the end removed";
@@ -197,7 +197,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `sa ipsec NUMBER`.
+    /// Parses an `sa ipsec NUMBER` block.
     fn association(&mut self, statement: &Statement) -> Association {
         let mut association = Association {
             line: statement.line,
@@ -225,7 +225,7 @@ impl Reader<'_> {
                     None => self.not_understood(line),
                 }
             } else if line.is(0, "no") {
-                // What is off is not carried over.
+                // Disabled features need no conversion.
             } else if line.is(0, "tag") {
                 self.lost(line, "security group tags are not carried");
             } else {

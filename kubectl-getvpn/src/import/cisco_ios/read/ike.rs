@@ -1,4 +1,5 @@
-//! IKE: policies, proposals, keys and identities. Keys are seen, and never kept.
+//! Parses IKE policies, proposals, keys and identities. Pre-shared keys are detected but their
+//! values are never stored.
 
 use std::net::Ipv4Addr;
 
@@ -6,12 +7,14 @@ use super::Reader;
 use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
 use crate::import::cisco_ios::statement::Statement;
 
-/// Number given to proposals of IKEv2, which have names only: they come after numbered policies.
+/// Base priority for IKEv2 proposals, which have no number. It sorts them after the numbered ISAKMP
+/// policies.
 const UNNUMBERED: u32 = 100_000;
 
-/// The peer of `crypto isakmp key KEY address ADDRESS [MASK]`, unless the key is for a whole network.
+/// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
+/// to a whole network.
 fn single_peer(statement: &Statement) -> Option<Ipv4Addr> {
-    // From the end: the key may be any word.
+    // Search from the end, because the key itself may be the word `address`.
     let at = (4..statement.words.len()).rfind(|at| statement.is(*at, "address"))?;
     let address: Ipv4Addr = statement.parse(at + 1)?;
     let mask = statement.parse(at + 2).unwrap_or(Ipv4Addr::BROADCAST);
@@ -19,7 +22,7 @@ fn single_peer(statement: &Statement) -> Option<Ipv4Addr> {
 }
 
 impl Reader<'_> {
-    /// `crypto isakmp …`.
+    /// Parses a `crypto isakmp …` command.
     pub(super) fn isakmp(&mut self, statement: &Statement) {
         match statement.word(2).to_ascii_lowercase().as_str() {
             "policy" => self.isakmp_policy(statement),
@@ -39,7 +42,8 @@ impl Reader<'_> {
                 statement,
                 "not needed: members register again by themselves when they meet an SPI they do not know",
             ),
-            // `enable`, `nat`, `aggressive-mode`, `fragmentation` and the like.
+            // Ignore other commands, such as `enable`, `nat`, `aggressive-mode` and
+            // `fragmentation`.
             _ => {}
         }
     }
@@ -48,7 +52,7 @@ impl Reader<'_> {
         let mut policy = IkePolicy {
             line: statement.line,
             number: statement.parse(3).unwrap_or(UNNUMBERED),
-            // What IOS takes when a policy does not say.
+            // IOS defaults to certificate authentication.
             pre_shared: Some(false),
             ..IkePolicy::default()
         };
@@ -74,7 +78,8 @@ impl Reader<'_> {
         self.device.ike.policies.push(policy);
     }
 
-    /// `crypto ikev2 proposal NAME`: several values a line stand for every combination; the first counts.
+    /// Parses a `crypto ikev2 proposal NAME` block. IOS offers every combination of the listed
+    /// algorithms, but only the first on each line is imported.
     pub(super) fn ikev2_proposal(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
@@ -95,7 +100,7 @@ impl Reader<'_> {
         self.device.ike.policies.push(policy);
     }
 
-    /// `crypto ikev2 profile NAME`: how members prove themselves.
+    /// Parses the members' authentication method from a `crypto ikev2 profile NAME` block.
     pub(super) fn ikev2_profile(&mut self, statement: &Statement) {
         let mut remote = statement
             .below
@@ -112,7 +117,7 @@ impl Reader<'_> {
             .insert(statement.word(3).to_owned(), pre_shared);
     }
 
-    /// `crypto ikev2 keyring NAME`: whether there are pre-shared keys.
+    /// Records the lines with pre-shared keys in a `crypto ikev2 keyring NAME` block.
     pub(super) fn ikev2_keyring(&mut self, statement: &Statement) {
         for line in &statement.below {
             if line.is(0, "pre-shared-key") {
@@ -121,7 +126,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
+    /// Parses `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
     fn keepalive(&mut self, statement: &Statement) {
         let Some(seconds) = statement.parse(3) else {
             return self.not_understood(statement);
@@ -134,7 +139,7 @@ impl Reader<'_> {
         });
     }
 
-    /// `crypto identity NAME`.
+    /// Parses a `crypto identity NAME` block.
     pub(super) fn crypto_identity(&mut self, statement: &Statement) {
         let mut identity = CryptoIdentity::default();
         for line in &statement.below {

@@ -1,11 +1,11 @@
-//! IPsec: transform sets, profiles and global lifetimes.
+//! Parses IPsec transform sets, profiles and global lifetimes.
 
 use super::Reader;
 use crate::import::cisco_ios::device::{IpsecProfile, Lifetimes, TransformSet};
 use crate::import::cisco_ios::statement::Statement;
 
 impl Reader<'_> {
-    /// `crypto ipsec transform-set NAME TRANSFORM…`.
+    /// Parses `crypto ipsec transform-set NAME TRANSFORM…`.
     pub(super) fn transform_set(&mut self, statement: &Statement) {
         let transforms = statement.rest(4).iter();
         let set = TransformSet {
@@ -27,7 +27,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `crypto ipsec profile NAME`.
+    /// Parses a `crypto ipsec profile NAME` block.
     pub(super) fn ipsec_profile(&mut self, statement: &Statement) {
         let mut profile = IpsecProfile {
             line: statement.line,
@@ -59,7 +59,7 @@ impl Reader<'_> {
             .insert(statement.word(3).to_owned(), profile);
     }
 
-    /// `crypto ipsec security-association …` for all groups.
+    /// Parses a global `crypto ipsec security-association …` command, which applies to all groups.
     pub(super) fn ipsec_global(&mut self, statement: &Statement) {
         if statement.is(3, "lifetime") {
             if lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
@@ -75,7 +75,8 @@ impl Reader<'_> {
     }
 }
 
-/// Takes `seconds N`, `days N`, `kilobytes N` or `kilobytes disable`; `None` for anything else.
+/// Parses `seconds N`, `days N`, `kilobytes N` or `kilobytes disable` into `lifetimes`. Returns
+/// `None` for other input.
 fn lifetime(statement: &Statement, at: usize, lifetimes: &mut Lifetimes) -> Option<()> {
     let (line, number) = (statement.line, statement.parse::<i64>(at + 1));
     match statement.word(at).to_ascii_lowercase().as_str() {

@@ -1,11 +1,11 @@
-//! Where a member joins: crypto maps and the interfaces that carry them.
+//! Parses a member's crypto maps and the interfaces that they are applied to.
 
 use super::Reader;
 use crate::import::cisco_ios::device::{CryptoMap, FailClose, Interface};
 use crate::import::cisco_ios::statement::Statement;
 
 impl Reader<'_> {
-    /// `crypto map [ipv6] NAME …`.
+    /// Parses a `crypto map [ipv6] NAME …` command.
     pub(super) fn crypto_map(&mut self, statement: &Statement) {
         let at = if statement.is(2, "ipv6") && statement.words.len() > 3 {
             3
@@ -39,7 +39,7 @@ impl Reader<'_> {
         };
         for line in &statement.below {
             if line.is(0, "no") {
-                // What it removed is gone.
+                // `no` commands were already applied when the running configuration was built.
             } else if line.starts(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
             } else if line.starts(&["match", "address"]) {
@@ -60,7 +60,7 @@ impl Reader<'_> {
             if line.is(0, "activate") {
                 fail_close.active = true;
             } else if line.is(0, "no") {
-                // What it removed is gone.
+                // `no` commands were already applied when the running configuration was built.
             } else if line.starts(&["match", "address"]) {
                 fail_close.list = Some(line.reference());
             } else {
@@ -70,10 +70,10 @@ impl Reader<'_> {
         self.device.fail_close.insert(name, fail_close);
     }
 
-    /// `interface NAME`.
+    /// Parses an `interface NAME` block.
     pub(super) fn interface(&mut self, statement: &Statement) {
         let name = statement.rest(1).concat();
-        // No name has `!`, which begins a remark.
+        // Strip a trailing comment. Interface names never contain `!`.
         let name = name.split('!').next().unwrap_or_default().to_owned();
         let mut interface = Interface {
             line: statement.line,

@@ -1,4 +1,4 @@
-//! The tree of a configuration as a [`Device`].
+//! Parses a configuration's statement tree into a [`Device`].
 
 mod access_list;
 mod group;
@@ -12,11 +12,11 @@ use super::note::{Notes, Weight};
 use super::running;
 use super::statement::Statement;
 
-/// A device under way, and the notes about it.
+/// Parser state: the device being built and the import notes.
 pub(super) struct Reader<'a> {
     device: Device,
     notes: &'a mut Notes,
-    /// Whether the routers stay, as members that speak GDOI.
+    /// Whether the routers are kept as GDOI members (`--keep-routers`).
     for_routers: bool,
 }
 
@@ -44,7 +44,7 @@ impl Reader<'_> {
     }
 }
 
-/// Reads configurations. Commands that have nothing to do with GET VPN are passed over.
+/// Parses each source into a device, skipping commands that are unrelated to GET VPN.
 pub(super) fn devices(sources: &[Source<'_>], for_routers: bool, notes: &mut Notes) -> Vec<Device> {
     let read = sources.iter().map(|source| {
         let device = Device {

@@ -1,18 +1,18 @@
-//! Entries of access lists, by their numbers.
+//! Maintains ACL entries in sequence number order.
 
 use super::Running;
 use crate::import::cisco_ios::grammar::Mode;
 use crate::import::cisco_ios::statement::Statement;
 
-/// Distance of the numbers that entries of access lists get by themselves.
+/// Increment between automatically assigned ACL sequence numbers.
 const STEP: u32 = 10;
 
-/// A word as the number of a list or of an entry.
+/// Parses the word at `index` as an ACL number or a sequence number.
 pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
     words.get(index)?.parse().ok()
 }
 
-/// The words of an entry without its number.
+/// Returns the words of an ACL entry without its leading sequence number.
 pub(super) fn unnumbered(words: &[String]) -> &[String] {
     match words {
         [first, rest @ ..] if first.parse::<u32>().is_ok() => rest,
@@ -20,14 +20,14 @@ pub(super) fn unnumbered(words: &[String]) -> &[String] {
     }
 }
 
-/// Whether an entry is a remark, with or without a number.
+/// Returns whether an ACL entry is a `remark`, with or without a sequence number.
 pub(super) fn is_remark(words: &[String]) -> bool {
     let mut first = words.iter().take(2);
     first.any(|word| word.eq_ignore_ascii_case("remark"))
 }
 
 impl Running {
-    /// Adds an entry to the open access list, at its number.
+    /// Inserts an entry into the current ACL in sequence number order.
     pub(super) fn entry(&mut self, line: usize, words: Vec<String>) {
         let depth = self.open.len();
         let below = &mut self.at(depth).below;
@@ -38,8 +38,9 @@ impl Running {
         let last = below.last().map_or(0, |entry| entry.place);
         let place = number.unwrap_or(last.saturating_add(STEP));
         let at = below.partition_point(|entry| entry.place <= place);
-        // Some releases replace an entry with the same number, others refuse the new one. What permits stays, whichever
-        // it is, and stands in front.
+        // On a duplicate sequence number, some IOS releases replace the entry and others reject the
+        // new entry. To be safe in both cases, keep `permit` entries in preference to `deny`
+        // entries.
         let same = at.checked_sub(1).filter(|index| {
             number.is_some() && below.get(*index).is_some_and(|entry| entry.place == place)
         });
@@ -51,7 +52,7 @@ impl Running {
             ..Statement::default()
         };
         match same.and_then(|index| below.get_mut(index)) {
-            // A log may show a list more than once.
+            // Ignore exact duplicates, because a terminal log may show an ACL more than once.
             Some(present) if unnumbered(&present.words) == unnumbered(&entry.words) => {}
             Some(present) if permits(&present.words) && !permits(&entry.words) => {}
             Some(present) if !permits(&present.words) => *present = entry,
@@ -59,7 +60,7 @@ impl Running {
         }
     }
 
-    /// `ip access-list resequence NAME START STEP`.
+    /// Applies `ip access-list resequence NAME START STEP`.
     pub(super) fn resequence(&mut self, words: &[String]) {
         let [mut place, step] = [4, 5].map(|index| number_at(words, index).unwrap_or(STEP));
         let named = |it: &Statement| it.mode == Mode::AccessList && it.words.last() == words.get(3);

@@ -1,12 +1,13 @@
-//! What modes of a configuration are called.
+//! Canonical names for configuration blocks and interfaces.
 
 use crate::import::cisco_ios::grammar::Mode;
 
-/// What names a mode among its like, so that a command opens it again.
+/// Returns the key that identifies a block among blocks of the same mode, so that a later command
+/// can re-enter the block.
 pub(super) fn key(opened: Mode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
     match opened {
-        // `gdoi` and `gkm` are the same.
+        // Skip the leading keywords, because `gdoi` and `gkm` are synonyms.
         Mode::Group => tail(3),
         Mode::Interface => vec![interface_name(&tail(1).concat())],
         Mode::TransformSet => tail(3).into_iter().take(1).collect(),
@@ -21,7 +22,8 @@ pub(super) fn key(opened: Mode, words: &[String]) -> Vec<String> {
     }
 }
 
-/// An interface by the two letters that are enough to name its kind, and its number.
+/// Normalises an interface name to the first two letters of its type plus its number, such as
+/// `gi0/1`.
 pub(in crate::import::cisco_ios) fn interface_name(name: &str) -> String {
     let name = name.to_ascii_lowercase();
     let digits = name

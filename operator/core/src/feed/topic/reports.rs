@@ -1,4 +1,4 @@
-//! What the pods of a group have applied and reported.
+//! Tracks the reports of a group's pods and the feed messages that each pod has applied.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use crds::v1alpha1::MigrationStep;
 
 use super::Topic;
 
-/// What the feed knows about a pod on the roster.
+/// The feed's view of a pod on the roster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PodState<'a> {
     pub uid: &'a str,
@@ -17,13 +17,15 @@ pub struct PodState<'a> {
     pub name: &'a str,
     pub addresses: &'a [IpAddr],
     pub is_terminating: bool,
-    /// Its step on the roster, which is at most `Bidirectional`.
+    /// The pod's migration step as published on the roster, capped at `Bidirectional`.
     pub step: MigrationStep,
-    /// The numbers of the first message that has its addresses, of the first that has its step, and of the last that it applied.
+    /// Sequence number of the first feed message that contains the pod's addresses. Likewise,
+    /// `step_since` is the first message with the pod's migration step, and `applied` is the last
+    /// message that the pod applied.
     pub listed_in: u64,
     pub step_in: u64,
     pub applied: u64,
-    /// The last report on its current stream, and the age of that report.
+    /// The latest report on the pod's current stream, and the age of that report.
     pub report: Option<(&'a Report, Duration)>,
 }
 
@@ -46,12 +48,13 @@ impl Topic {
         reports.insert(uid, (report, now));
     }
 
-    /// Returns the namespaces and names of the pods whose flows have changed since the previous call.
+    /// Returns the namespaces and names of the pods whose flows have changed since the previous
+    /// call.
     pub fn take_new_flows(&mut self) -> BTreeSet<(String, String)> {
         std::mem::take(&mut self.new_flows)
     }
 
-    /// Returns the state of a pod, if the roster has an address of it.
+    /// Returns the state of a pod, or `None` if the roster has no address for the pod.
     pub fn pod(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
         let (uid, entry) = self
             .pods

@@ -1,4 +1,5 @@
-//! Keeps the roster of a group in line with the cluster. It looks only at the namespaces that have changed.
+//! Synchronizes a group's roster with the cluster state. Only namespaces that have changed are
+//! processed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,15 +18,16 @@ pub(super) struct Listed {
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, Port)>,
-    /// Whether any of them is below `Bidirectional`.
+    /// Whether any pod in the namespace is at a migration step before `Bidirectional`.
     pub(super) has_steps: bool,
 }
 
-/// The joins of each pod with their streams, by UID.
+/// Pending join requests with their stream IDs, by pod UID.
 type Joins = HashMap<String, Vec<(u64, Join)>>;
 
 impl Topic {
-    /// Applies the pods of `cluster` and the waiting joins. Returns the UIDs of the pods that are gone.
+    /// Updates the roster from the pods in `cluster` and the pending join requests. Returns the
+    /// UIDs of the removed pods.
     pub(super) fn update_roster(&mut self, cluster: &Cluster, now: Instant) -> BTreeSet<String> {
         let (mut old, mut joins, mut gone) = (
             std::mem::take(&mut self.namespaces),
@@ -121,7 +123,8 @@ impl Topic {
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
 
-    /// Returns the addresses below `Bidirectional`. While a new pod has the address of an old one, the higher step counts.
+    /// Returns the migration step of each address that has not reached `Bidirectional`. If a new
+    /// pod and an old pod share an address, the later step wins.
     pub(super) fn steps(&self) -> BTreeMap<IpAddr, MigrationStep> {
         let all = || {
             self.pods

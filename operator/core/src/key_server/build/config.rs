@@ -21,16 +21,16 @@ use crate::names;
 pub const FILE: &str = "keyserver.yaml";
 /// Directory of the configuration file.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/getvpn";
-/// Directory of the volume.
+/// Mount path of the persistent volume.
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/getvpn";
-/// Directory of the certificate of the cooperative protocol and the admin API.
+/// Mount path of the TLS certificate for Raft and the admin API.
 pub(super) const TLS_DIRECTORY: &str = "/run/getvpn/tls";
-/// Directory of what the key server proves itself to members with.
+/// Mount path of the IKE credentials with which the key server authenticates to members.
 pub(super) const IKE_DIRECTORY: &str = "/run/getvpn/ike";
-/// Directory of the key that seals the volume.
+/// Mount path of the sealing key, which encrypts the state on the persistent volume.
 pub(super) const SEALING_DIRECTORY: &str = "/run/getvpn/sealing";
 
-/// The ConfigMap with the file.
+/// Builds the ConfigMap that holds the configuration file.
 pub(super) fn config_map(inputs: &Inputs) -> ConfigMap {
     ConfigMap {
         metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
@@ -39,12 +39,13 @@ pub(super) fn config_map(inputs: &Inputs) -> ConfigMap {
     }
 }
 
-/// The file as YAML.
+/// Renders the key server configuration as YAML.
 ///
 /// # Panics
-/// Never: every value can be written as YAML.
+/// Never panics in practice, because every value is representable in YAML.
 pub fn text(inputs: &Inputs) -> String {
-    // By way of a JSON document the fields are in the order of their names, as key servers that run have them.
+    // Converting to JSON first sorts the fields by name, which matches the files of key servers
+    // that are already deployed.
     let document = serde_json::to_value(document(inputs)).expect("the file has no odd keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")
 }

@@ -1,4 +1,4 @@
-//! The one container of a key server's pod.
+//! Builds the only container of a key server pod.
 
 use k8s_openapi::api::core::v1::{
     Capabilities, Container, ContainerPort, EnvVar, EnvVarSource, HTTPGetAction,
@@ -15,7 +15,7 @@ use crate::key_server::inputs::Inputs;
 pub const NAME: &str = "key-server";
 /// Environment variable with the key server's name.
 const NAME_VARIABLE: &str = "GETVPN_NAME";
-/// Environment variable with its addresses, separated by commas.
+/// Environment variable with the key server's comma-separated IP addresses.
 const ADDRESSES_VARIABLE: &str = "GETVPN_ADDRESSES";
 
 pub(super) fn build(inputs: &Inputs) -> Container {
@@ -45,7 +45,7 @@ pub(super) fn build(inputs: &Inputs) -> Container {
             }),
             ..SecurityContext::default()
         }),
-        // A minute to open the volume and to read what is on it.
+        // Allow one minute to open the volume and load the stored state.
         startup_probe: Some(probe("/livez", 1, 60, 2)),
         liveness_probe: Some(probe("/livez", 10, 3, 5)),
         readiness_probe: Some(probe("/readyz", 2, 2, 2)),

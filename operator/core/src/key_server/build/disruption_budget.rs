@@ -7,7 +7,8 @@ use super::meta;
 use crate::key_server::inputs::Inputs;
 use crate::names;
 
-/// One key server may be evicted at a time. One that is not ready protects nothing and may go at any time.
+/// Builds a PodDisruptionBudget that allows evicting one key server at a time. An unready key
+/// server adds no availability and can always be evicted.
 pub(super) fn build(inputs: &Inputs) -> PodDisruptionBudget {
     PodDisruptionBudget {
         metadata: meta::meta(inputs, names::key_servers(&inputs.group)),

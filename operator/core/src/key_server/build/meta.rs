@@ -6,7 +6,7 @@ use crate::key_server::inputs::Inputs;
 use crate::labels;
 use crate::network_policies::transport::matching;
 
-/// Name, namespace, labels and owner of an object.
+/// Returns the name, namespace, labels and owner reference for one of a group's objects.
 pub fn meta(inputs: &Inputs, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
@@ -15,7 +15,7 @@ pub fn meta(inputs: &Inputs, name: String) -> ObjectMeta {
     }
 }
 
-/// What all objects of a group have in common: labels and owner.
+/// Returns the labels and the owner reference that all objects of a group share.
 pub fn of_group(group: &str, uid: &str) -> ObjectMeta {
     ObjectMeta {
         labels: Some(labels::of_group(group)),
@@ -24,7 +24,7 @@ pub fn of_group(group: &str, uid: &str) -> ObjectMeta {
     }
 }
 
-/// The reference that makes an object go with its group.
+/// Returns the owner reference that gets an object garbage-collected with its group.
 pub fn owner(group: &str, uid: &str) -> OwnerReference {
     OwnerReference {
         api_version: format!("{}/{}", crds::GROUP, crds::VERSION),
@@ -36,7 +36,7 @@ pub fn owner(group: &str, uid: &str) -> OwnerReference {
     }
 }
 
-/// Chooses the key servers of the group.
+/// Returns the label selector for the group's key server pods.
 pub(super) fn selector(inputs: &Inputs) -> LabelSelector {
     matching(labels::key_servers(&inputs.group))
 }

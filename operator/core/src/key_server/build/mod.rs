@@ -1,4 +1,5 @@
-//! Whole objects from [`Inputs`]: the same inputs always give the same octets.
+//! Builds the key servers' Kubernetes objects from [`KeyServerInputs`]. The output is
+//! deterministic.
 
 pub mod config;
 mod container;
@@ -24,28 +25,28 @@ pub use container::NAME as CONTAINER;
 pub use meta::{meta, of_group, owner};
 pub use stateful_set::{template_hash, with_claims_of, with_replicas};
 
-/// TCP port of the cooperative protocol.
+/// TCP port for Raft traffic between key servers.
 pub const COOPERATIVE_PORT: u16 = 9443;
 /// TCP port of the admin API.
 pub const ADMIN_PORT: u16 = 9444;
 /// TCP port of probes and metrics.
 pub const METRICS_PORT: u16 = 9445;
 
-/// Every object of a set of key servers except its Secrets, which depend on keys.
+/// All Kubernetes objects of a key server set except the Secrets, which depend on key material.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Objects {
-    /// Identity of the pods; it may do nothing and its token is not mounted.
+    /// The pods' ServiceAccount. It has no permissions, and its token is not mounted.
     pub service_account: ServiceAccount,
     pub config_map: ConfigMap,
-    /// The headless Service that gives each key server its name.
+    /// The headless Service that gives each key server its DNS name.
     pub peers: Service,
     /// The Service that members can register through.
     pub register: Service,
-    /// One down at a time.
+    /// The PodDisruptionBudget, which allows one unavailable key server.
     pub disruption_budget: PodDisruptionBudget,
-    /// Who may talk to them.
+    /// The NetworkPolicy that restricts ingress to the key servers.
     pub network_policy: NetworkPolicy,
-    /// The pods and volumes, with as many replicas as there should be in the end.
+    /// The StatefulSet, with the final desired replica count.
     pub stateful_set: StatefulSet,
 }
 
@@ -65,7 +66,8 @@ pub fn objects(inputs: &Inputs) -> Objects {
     }
 }
 
-/// The word for a choice in a resource that has the words of Kubernetes.
+/// Returns the serialized name of a CRD enum variant whose values match those of the Kubernetes
+/// API.
 fn word(choice: impl Serialize) -> String {
     let word = serde_json::json!(choice);
     word.as_str().expect("a choice is a word").to_owned()

@@ -1,4 +1,4 @@
-//! Who may talk to key servers.
+//! The NetworkPolicy that restricts ingress to the key servers.
 
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort,
@@ -10,8 +10,11 @@ use crate::key_server::inputs::Inputs;
 use crate::network_policies::transport::{matching, port};
 use crate::{labels, names};
 
-/// Everybody may register and read metrics; only key servers of the group take part in their cooperation; only the
-/// operator's namespace reaches the admin API. What key servers send is not limited: rekeys go to every member.
+/// Builds the key servers' NetworkPolicy.
+///
+/// The registration and metrics ports are open to all sources. The Raft port is open only to the
+/// group's key servers, and the admin API only to the operator's namespace. Egress is unrestricted,
+/// because rekeys go to every member.
 pub(super) fn build(inputs: &Inputs) -> NetworkPolicy {
     let rule = |ports: Vec<NetworkPolicyPort>, from: Option<Vec<NetworkPolicyPeer>>| {
         NetworkPolicyIngressRule {

@@ -8,7 +8,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::labels::from_pairs;
 
-/// What the group says; else a small request, so that the scheduler knows something is there.
+/// Returns the configured resources. The default is a small request, so that the scheduler accounts
+/// for the pod.
 pub(super) fn resources(wanted: &Resources) -> ResourceRequirements {
     let small = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
     let requests = if wanted.is_empty() {

@@ -1,4 +1,5 @@
-//! The Secrets of a group in its own namespace: their names, types and entries. What is inside comes from the caller.
+//! Defines the names, types and keys of the Secrets in a group's namespace. The caller supplies the
+//! contents.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +11,31 @@ use super::meta;
 use crate::key_server::inputs::Inputs;
 use crate::names;
 
-/// Entry with a certificate in Secrets for TLS.
+/// Secret entry for the TLS certificate.
 pub const TLS_CERTIFICATE: &str = "tls.crt";
-/// Entry with its key.
+/// Secret entry for the TLS private key.
 pub const TLS_KEY: &str = "tls.key";
-/// Entry with the authorities.
+/// Secret entry for the TLS CA bundle.
 pub const TLS_TRUST: &str = "ca.crt";
-/// Entry with the certificate chain towards members.
+/// Secret entry for the certificate chain that key servers present to members.
 pub const IKE_CHAIN: &str = "chain.pem";
-/// Entry with its key.
+/// Secret entry for the private key of the IKE certificate.
 pub const IKE_KEY: &str = "key.pem";
-/// Entry with the authorities of members.
+/// Secret entry for the CA bundle that verifies members.
 pub const IKE_TRUST: &str = "trust.pem";
-/// Entry with pre-shared keys.
+/// Secret entry for the pre-shared keys file.
 pub const PRE_SHARED_KEYS: &str = "pre-shared-keys.yaml";
-/// Entry with the sealing key.
+/// Secret entry for the sealing key.
 pub const SEALING_KEY: &str = "key";
 
-/// A certificate with its key and the authorities to trust, all in PEM.
+/// A PEM-encoded certificate, private key and CA bundle.
 pub struct Pem<'a> {
     pub certificate: &'a str,
     pub key: &'a str,
     pub trust: &'a str,
 }
 
-/// The Secret with what key servers prove themselves to members with.
+/// Builds the Secret with the credentials that key servers use to authenticate to members.
 pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>) -> Secret {
     let mut entries = BTreeMap::new();
     if let Some(pem) = pem {
@@ -50,8 +51,8 @@ pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>
     secret(inputs, names::ike_secret(&inputs.group), "Opaque", entries)
 }
 
-/// The Secret with the key that seals the volumes, in hexadecimal. Where volumes are kept when the group is deleted, so
-/// is their key: it has no owner.
+/// Builds the Secret with the hex-encoded key that seals the volumes. If the volumes outlive the
+/// group, the Secret has no owner, so that the key is retained too.
 pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
     let entries = BTreeMap::from([(SEALING_KEY, key)]);
     let name = names::sealing_secret(&inputs.group);
@@ -63,7 +64,7 @@ pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
     secret
 }
 
-/// A Secret with a certificate of the cooperative protocol or the admin API.
+/// Builds a TLS Secret for Raft or the admin API.
 pub fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
     let entries = BTreeMap::from([
         (TLS_CERTIFICATE, pem.certificate),

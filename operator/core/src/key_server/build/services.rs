@@ -7,8 +7,8 @@ use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta, word};
 use crate::key_server::inputs::Inputs;
 use crate::{labels, names};
 
-/// The headless Service: names of the key servers, which exist before they are ready, as they have to find each other
-/// to become so.
+/// Builds the headless Service that gives the key servers DNS names. It publishes unready pods,
+/// because key servers must find each other to become ready.
 pub(super) fn peers(inputs: &Inputs) -> Service {
     Service {
         metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
@@ -27,7 +27,8 @@ pub(super) fn peers(inputs: &Inputs) -> Service {
     }
 }
 
-/// The Service with one address for all key servers. What a member says at one port of it stays with one of them.
+/// Builds the registration Service, a single address for all key servers. Session affinity keeps a
+/// member's traffic to one port on the same key server.
 pub(super) fn register(inputs: &Inputs) -> Service {
     let service = &inputs.key_servers.service;
     let mut metadata = meta::meta(inputs, names::register_service(&inputs.group));

@@ -1,4 +1,4 @@
-//! The pods of the key servers and their volumes.
+//! Builds the StatefulSet of the key servers.
 
 use crds::v1alpha1::{LogLevel, TopologySpread, WhenUnsatisfiable};
 use k8s_openapi::api::apps::v1::{
@@ -20,21 +20,23 @@ use crate::key_server::inputs::{Certificate, Inputs};
 use crate::labels::from_pairs;
 use crate::{labels, names};
 
-/// User and group of the key servers: nobody in particular, and not root.
+/// The arbitrary non-root UID and GID that key servers run as.
 const USER: i64 = 65_532;
-/// How long a key server has to hand over and end, in seconds.
+/// Time in seconds for a key server to transfer leadership and exit.
 const TERMINATION_SECONDS: i64 = 30;
-/// Raised by whoever changes the template in a way that running key servers must not miss.
+/// Version of the pod template. Increment it when a template change requires replacing running key
+/// servers.
 const TEMPLATE_GENERATION: u32 = 1;
 
-/// The StatefulSet with as many replicas as there should be in the end.
+/// Builds the StatefulSet with the final desired replica count.
 pub(super) fn build(inputs: &Inputs) -> StatefulSet {
     StatefulSet {
         metadata: meta::meta(inputs, names::key_servers(&inputs.group)),
         spec: Some(StatefulSetSpec {
             service_name: Some(names::key_servers(&inputs.group)),
             replicas: Some(count(inputs.replicas)),
-            // They form the group together: none is ready before the others are there.
+            // Start all pods at once: they bootstrap the Raft cluster together, so no pod becomes
+            // ready alone.
             pod_management_policy: Some("Parallel".to_owned()),
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),
@@ -46,7 +48,8 @@ pub(super) fn build(inputs: &Inputs) -> StatefulSet {
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(word(inputs.key_servers.storage.retention)),
-                    // A key server that was removed never comes back with its old state.
+                    // Delete the volume on scale-down, so that a removed key server cannot rejoin
+                    // with stale state.
                     when_scaled: Some("Delete".to_owned()),
                 },
             ),
@@ -57,7 +60,7 @@ pub(super) fn build(inputs: &Inputs) -> StatefulSet {
     }
 }
 
-/// `stateful_set` with another number of replicas: while key servers are removed one by one.
+/// Overrides the replica count of `stateful_set`. Used to remove key servers one at a time.
 pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> StatefulSet {
     if let Some(spec) = &mut stateful_set.spec {
         spec.replicas = Some(count(replicas));
@@ -65,8 +68,8 @@ pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> Stateful
     stateful_set
 }
 
-/// `stateful_set` with the claims of the one that is there: the API server takes no others, so that they change only when
-/// it is made again.
+/// Copies the volume claim templates from the `existing` StatefulSet. The field is immutable, so it
+/// changes only when the StatefulSet is recreated.
 pub fn with_claims_of(mut stateful_set: StatefulSet, present: &StatefulSet) -> StatefulSet {
     let claims = present
         .spec
@@ -78,9 +81,10 @@ pub fn with_claims_of(mut stateful_set: StatefulSet, present: &StatefulSet) -> S
     stateful_set
 }
 
-/// Names what the group's resource says about the pods. Pods of another name are replaced.
+/// Hashes the group's settings that affect key server pods. Pods with a different hash are
+/// replaced.
 ///
-/// It does not depend on how the template is written: a new version of the operator alone replaces no pod.
+/// The hash does not cover the rendered template, so an operator upgrade alone replaces no pod.
 pub fn template_hash(inputs: &Inputs) -> String {
     let key_servers = &inputs.key_servers;
     let mut said = vec![
@@ -91,7 +95,7 @@ pub fn template_hash(inputs: &Inputs) -> String {
         match &inputs.certificate {
             None => json!(null),
             Some(Certificate::Internal) => json!(""),
-            // The second word tells them from pods that trust the user's authorities alone.
+            // The "trust" marker distinguishes these pods from pods that trust only the user's CAs.
             Some(Certificate::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),
@@ -100,17 +104,17 @@ pub fn template_hash(inputs: &Inputs) -> String {
         json!(key_servers.pod_metadata),
         json!(key_servers.placement),
     ];
-    // Without a collector the name is that of earlier versions, which knew of none.
+    // Hash the collector only if set, to preserve the hash of versions without tracing.
     if let Some(collector) = &inputs.traces {
         said.push(json!(collector.endpoint));
         let authorities = collector.authorities.iter();
         said.extend(authorities.map(|name| json!({ "collectorAuthorities": name })));
     }
-    // Pods that wait for an image are made again with what opens it.
+    // Hash the pull secrets, so that adding a secret recreates pods that cannot pull their image.
     if !inputs.image_pull_secrets.is_empty() {
         said.push(json!(inputs.image_pull_secrets));
     }
-    // Pods of earlier versions, whose name knew of no level, log at the default one.
+    // Hash only a non-default log level, to preserve the hash of versions without this setting.
     if key_servers.log_level != LogLevel::default() {
         said.push(json!({ "log": key_servers.log_level }));
     }
@@ -155,7 +159,7 @@ fn template(inputs: &Inputs) -> PodTemplateSpec {
                     type_: "RuntimeDefault".to_owned(),
                     localhost_profile: None,
                 }),
-                // Port 848 without a privilege.
+                // Allow binding port 848 without a capability.
                 sysctls: Some(vec![Sysctl {
                     name: "net.ipv4.ip_unprivileged_port_start".to_owned(),
                     value: "0".to_owned(),
@@ -187,7 +191,8 @@ fn tolerations(inputs: &Inputs) -> Option<Vec<Toleration>> {
     (!tolerations.is_empty()).then(|| tolerations.iter().map(convert).collect())
 }
 
-/// As the group says; else over nodes where possible.
+/// Returns the group's topology spread constraints. The default is a best-effort spread across
+/// nodes.
 fn spread(inputs: &Inputs) -> Vec<TopologySpreadConstraint> {
     let convert = |spread: &TopologySpread| TopologySpreadConstraint {
         topology_key: spread.topology_key.clone(),

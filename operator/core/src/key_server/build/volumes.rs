@@ -1,4 +1,4 @@
-//! What is mounted into a key server's pod.
+//! Builds the volumes and mounts of a key server pod.
 
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, KeyToPath, ProjectedVolumeSource, SecretProjection, SecretVolumeSource,
@@ -12,7 +12,7 @@ use super::secrets::{IKE_CHAIN, IKE_KEY, IKE_TRUST, PRE_SHARED_KEYS, TLS_CERTIFI
 use crate::key_server::inputs::{Certificate, Inputs};
 use crate::names;
 
-/// Mode of mounted secrets: readable by the key servers' group and nobody else.
+/// File mode of mounted Secrets: readable by the pod's `fsGroup`, but not world-readable.
 const MODE: i32 = 0o440;
 
 pub(super) fn build(inputs: &Inputs) -> Vec<Volume> {
@@ -41,12 +41,12 @@ pub(super) fn build(inputs: &Inputs) -> Vec<Volume> {
     volumes
 }
 
-/// The authorities of the collector of traces.
+/// Returns the volume with the trace collector's CA bundle and its mount path, if configured.
 fn authorities(inputs: &Inputs) -> Option<(Volume, &'static str)> {
     inputs.traces.as_ref()?.volume("collector")
 }
 
-/// Where they are mounted; the volume claim is called as its template.
+/// Returns the container's volume mounts. The state volume has the name of its claim template.
 pub(super) fn mounts(inputs: &Inputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {
         name: name.to_owned(),
@@ -78,8 +78,11 @@ fn secret(name: &str, secret: String) -> Volume {
     }
 }
 
-/// The operator's Secret. Where the user has a certificate, that one comes from the user's Secret, under the names the key
-/// server knows; the authorities to trust are the operator's and the user's, which the operator writes down together.
+/// Returns the sources of the projected volume with the IKE credentials.
+///
+/// The files come from the operator's Secret. A user-provided certificate and key come from the
+/// user's Secret instead, mapped to the file names that the key server expects. The trust bundle is
+/// always in the operator's Secret, where the operator merges its own CAs with the user's.
 fn ike(inputs: &Inputs) -> Vec<VolumeProjection> {
     let projection = |name: String, items: Option<Vec<KeyToPath>>| VolumeProjection {
         secret: Some(SecretProjection {

@@ -1,4 +1,5 @@
-//! Whether a group has key servers that can change keys.
+//! Computes the `KeyServersAvailable` condition, which reports whether a group's key servers can
+//! rekey.
 
 use crds::v1alpha1::WithoutQuorum;
 
@@ -7,7 +8,7 @@ use super::{PROVISIONING, was_formed};
 use crate::conditions::{Finding, Holds};
 use crate::key_server::observed::Problem;
 
-/// There are key servers and they can change keys.
+/// Condition type: the group has key servers with the quorum needed to rekey.
 pub const KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
 
 fn say(holds: Holds, reason: &'static str, message: impl Into<String>) -> Finding {
@@ -37,7 +38,7 @@ pub(super) fn key_servers_available(facts: &Facts<'_>) -> Finding {
         );
         return say(Holds::True, "KeyServersCutOff", message);
     }
-    // One key server alone is what was asked for.
+    // A single voter is a deliberate configuration, so it is not reported as a risk.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
         let message = format!("{figures}; the loss of another one stops rekeys");
         return say(Holds::True, "QuorumAtRisk", message);
@@ -74,7 +75,7 @@ fn without_primary(facts: &Facts<'_>, host: &Host<'_>) -> Finding {
     say(Holds::Unknown, PROVISIONING, message)
 }
 
-/// What happens to members that register where there is no quorum.
+/// Describes how a key server without a quorum treats new registrations.
 fn newcomers(facts: &Facts<'_>) -> &'static str {
     match facts.group.spec.registration.without_quorum {
         WithoutQuorum::Register => "new ones get the same until those end",

@@ -1,4 +1,4 @@
-//! What a status is made from.
+//! The inputs from which a group's status is computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,84 +13,89 @@ use crate::key_server::rollout::Step;
 use crate::policy::Summary;
 use crate::rejection::Rejection;
 
-/// Everything known about a group.
+/// The inputs for computing a GetVpnGroup's status.
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
     pub group: &'a GetVpnGroup,
-    /// Its status until now.
+    /// The group's currently stored status.
     pub previous: Option<&'a GetVpnGroupStatus>,
     pub now: Time,
-    /// Whether the operator was told to leave it alone.
+    /// Whether a user has paused reconciliation of the group.
     pub paused: bool,
-    /// Why the group as a whole is not served; empty when it is.
+    /// The rejections that invalidate the whole group. Empty if the group is valid.
     pub refusals: &'a [Rejection],
-    /// SecurityAssociations of a served group that were not accepted.
+    /// The rejected SecurityAssociations of an otherwise valid group.
     pub rejections: &'a [Rejection],
-    /// Rules that never match: object and message.
+    /// Warnings about rules, such as rules that never match, as `(object name, message)`.
     pub warnings: &'a [(String, String)],
-    /// The policy made from what was accepted.
+    /// A summary of the policy built from the accepted objects.
     pub policy: Option<Summary>,
-    /// Whether the key servers hold that policy; `None` when nobody could ask.
+    /// Whether `policy` is active on the key servers. `None` if they could not be queried.
     pub policy_in_force: Option<bool>,
-    /// Why the key servers refused the policy.
+    /// The error with which the key servers rejected the policy.
     pub policy_refused: Option<String>,
-    /// The key servers; `None` when the group that should have them does not exist or does not have them.
+    /// The key servers that serve the group. `None` if the hosting group does not exist or has no
+    /// key servers.
     pub host: Option<Host<'a>>,
     pub members: Members,
-    /// What cannot be made right by trying again.
+    /// A permanent failure, which retrying cannot fix.
     pub failure: Option<Failure>,
-    /// What did not work this time and is tried again.
+    /// A transient error from this reconciliation, which will be retried.
     pub retried: Option<String>,
-    /// Why the signing key that a Secret should hold is not the group's: reason and message.
+    /// The condition reason and message if the signing key from the user's Secret could not be
+    /// applied.
     pub signing_key_fault: Option<(&'static str, String)>,
-    /// Which pods its GroupMembers choose.
+    /// The pod selectors of the group's GroupMembers.
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    /// Who was evicted, as the key servers say; `None` when they did not.
+    /// The evicted members according to the key servers. `None` if the key servers did not report
+    /// them.
     pub evicted: Option<EvictedStatus>,
-    /// Value of the rekey annotation that was just acted on.
+    /// The value of the rekey annotation that this reconciliation handled.
     pub handled_rekey_request: Option<String>,
 }
 
 /// The key servers that serve a group.
 #[derive(Clone, Debug)]
 pub struct Host<'a> {
-    /// Name of the group they belong to.
+    /// Name of the group that owns the key servers.
     pub group: &'a str,
-    /// How many there should be.
+    /// Desired number of key servers.
     pub replicas: usize,
     pub observed: &'a Observed,
-    /// What is done about them now; `None` when another group looks after them.
+    /// The current rollout step. `None` if another group manages the key servers.
     pub step: Option<&'a Step>,
-    /// Claims whose volumes still grow.
+    /// Names of the PersistentVolumeClaims whose volumes are still being expanded.
     pub growing: Vec<String>,
-    /// Whether they could be asked at all. That nobody answered says something about them only then.
+    /// Whether the operator was able to query the key servers. If not, missing responses do not
+    /// indicate a failure.
     pub asked: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Pods with a sidecar for this group, and members outside the cluster that are registered.
+    /// Number of pods with a sidecar for this group, plus registered members outside the cluster.
     pub expected: usize,
-    /// Pods of those that are registered.
+    /// Number of member pods that are registered.
     pub registered: usize,
-    /// Pods of those that have had the time to register, and are not registered.
+    /// Number of member pods that are still unregistered after their startup grace period.
     pub missing: usize,
-    /// Pods with an older sidecar.
+    /// Number of pods with an outdated sidecar image.
     pub outdated: usize,
-    /// Pods that hold back traffic.
+    /// Number of pods that currently drop traffic because of fail-close.
     pub fail_closed_active: usize,
-    /// Registered members by the name of the key server they registered with.
+    /// Number of registered members per key server name.
     pub by_key_server: BTreeMap<String, usize>,
-    /// Names of pods that are registered, and that no GroupMember chooses any more.
+    /// Names of the registered pods that no GroupMember selects any more.
     pub left_behind: Vec<String>,
-    /// Versions that members in pods told, by pod.
+    /// The version that each pod's member reported, by pod name.
     pub versions: BTreeMap<String, String>,
-    /// Namespaces that take part.
+    /// The namespaces that participate in the group.
     pub namespaces: BTreeSet<String>,
 }
 
 impl Members {
-    /// Counts a pod with a sidecar. `report` is the last one heard of it: whether it is `registered` may be newer.
+    /// Adds a member pod to the counts. `report` is the pod's latest report, which may be older
+    /// than `registered`.
     pub fn count(
         &mut self,
         pod: &MemberPod,
@@ -111,18 +116,18 @@ impl Members {
     }
 }
 
-/// What cannot be made right by trying again.
+/// A reconciliation failure that retrying cannot fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Reason of the condition `Stalled`: `InvalidReference`, `InvalidValue`, `NameTaken`, `PolicyRejected`, `QuotaExceeded`
-    /// or `StorageRejected`.
+    /// Reason of the condition `Stalled`: `InvalidReference`, `InvalidValue`, `NameTaken`,
+    /// `PolicyRejected`, `QuotaExceeded` or `StorageRejected`.
     pub reason: &'static str,
-    /// What it is, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
 }
 
 impl Facts<'_> {
-    /// The group as the primary sees it.
+    /// Returns the group's status as reported by the primary key server.
     pub fn key_server_view(&self) -> Option<&GroupStatus> {
         let (_, primary) = self.host.as_ref()?.observed.primary()?;
         let name = self.group.metadata.name.as_deref()?;

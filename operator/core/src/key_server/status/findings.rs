@@ -1,4 +1,4 @@
-//! What holds for a group, and why or why not.
+//! Computes the conditions of a GetVpnGroup.
 
 use crds::v1alpha1::KeyProtocol;
 
@@ -14,25 +14,25 @@ use crate::names;
 use crate::rejection::{Reason, Rejection};
 use crate::versions::{Told, ahead};
 
-/// The group's SecurityAssociations are its policy.
+/// Condition type: all of the group's SecurityAssociations were accepted into its policy.
 pub const POLICY_ACCEPTED: &str = "PolicyAccepted";
 
-/// A member is newer than a key server that serves it.
+/// Condition type: a member runs a newer version than one of its key servers.
 pub const MEMBERS_AHEAD: &str = "MembersAhead";
 
-/// Pods are members, and no GroupMember chooses them any more.
+/// Condition type: some pods are still members although no GroupMember selects them.
 pub const PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
 
-/// The group admits what is weaker than G-IKEv2.
+/// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
 const SECURITY_REDUCED: &str = "SecurityReduced";
 
-/// Reason of [`READY`]: all members had the time to register, and none is registered.
+/// Reason for [`READY`]: no member is registered, although all are past their startup grace period.
 const NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
 
-/// All findings, the summary first.
+/// Returns all of the group's conditions, starting with `Ready`.
 pub(super) fn all(facts: &Facts<'_>) -> Vec<Finding> {
     let parts = match facts.group.spec.external_key_servers {
-        // Only their members hear from them.
+        // The operator does not contact external key servers, so it cannot report on them.
         Some(_) => Vec::new(),
         None => vec![
             key_servers_available(facts),
@@ -77,7 +77,7 @@ fn ready(facts: &Facts<'_>, parts: &[Finding], stalled: Option<&Finding>) -> Fin
         let message = format!("{ready} of {wanted} key servers are ready");
         return Finding::new(READY, false, PROVISIONING, message);
     }
-    // One that has no members yet is ready for them.
+    // A group that has no members yet still counts as ready.
     let missing = facts.members.missing;
     if missing > 0 && missing == facts.members.expected {
         let message =
@@ -113,7 +113,7 @@ fn policy_accepted(facts: &Facts<'_>) -> Finding {
     Finding::new(POLICY_ACCEPTED, true, "Accepted", message)
 }
 
-/// The word of the group's condition for a refused object.
+/// Maps an object's rejection to the reason of the group's `PolicyAccepted` condition.
 fn reason(rejection: &Rejection) -> &'static str {
     match rejection.reason {
         Reason::LimitExceeded => "TooManyPermitRules",
@@ -121,7 +121,7 @@ fn reason(rejection: &Rejection) -> &'static str {
     }
 }
 
-/// At most three of them in words.
+/// Formats up to three rejections, followed by a count of the rest.
 fn words(rejections: &[Rejection]) -> String {
     const MOST: usize = 3;
     let word = |rejection: &Rejection| match rejection.kind {
@@ -133,7 +133,8 @@ fn words(rejections: &[Rejection]) -> String {
     join(rejections.iter().take(MOST).map(word).chain(more), "; ")
 }
 
-/// Key servers must know whatever a member may send.
+/// Returns the `MembersAhead` condition if a member is newer than a key server. Key servers must
+/// understand every message that a member can send.
 fn members_ahead(facts: &Facts<'_>) -> Option<Finding> {
     let members = facts.members.versions.iter();
     let members = members.map(|(name, version)| Told { name, version });
@@ -146,7 +147,8 @@ fn members_ahead(facts: &Facts<'_>) -> Option<Finding> {
         .map(|message| Finding::new(MEMBERS_AHEAD, true, "NewerThanKeyServers", message))
 }
 
-/// Pods whose GroupMember was deleted or renamed: they go on with every new key.
+/// Returns the `PodsLeftBehind` condition for pods whose GroupMember was deleted or renamed. Such
+/// pods keep receiving new keys.
 fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
     let pods = facts.members.left_behind.iter();
     let pods = first_few(pods.map(|pod| format!("`{pod}`")))?;
@@ -193,7 +195,8 @@ fn reconciling(facts: &Facts<'_>, stalled: bool) -> Option<Finding> {
     }
     let host = facts.host.as_ref()?;
     working(match (host.step, host.growing.first()) {
-        // Nobody tells the group why: a quota, a policy of the cluster, a missing priority class.
+        // Only the StatefulSet's Events show why a pod is not created, for example a quota, an
+        // admission policy or a missing PriorityClass.
         (Some(Step::Wait(waiting @ Waiting::Pod(_))), _) => format!(
             "waiting for {waiting}; if that lasts, the Events at the end of `kubectl describe statefulset {}` say why",
             names::key_servers(host.group)

@@ -1,19 +1,22 @@
-//! Whether a group has its signing key, and whether its traffic keys change in time.
+//! Computes the conditions for a group's signing key and for the timely rotation of its traffic
+//! keys.
 
 use super::PROVISIONING;
 use super::facts::Facts;
 use crate::conditions::{Finding, Holds};
 
-/// The key that signs rekeys is there.
+/// Condition type: the rekey signing key is available.
 pub const SIGNING_KEY_READY: &str = "SigningKeyReady";
-/// Reason of [`SIGNING_KEY_READY`]: a key server holds the state of another group, and with it another signing key.
+/// Reason for [`SIGNING_KEY_READY`]: a key server has another group's state and therefore a
+/// different signing key.
 pub const KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
-/// Keys are changed in time.
+/// Condition type: rekeys happen on schedule.
 pub const KEYS_CURRENT: &str = "KeysCurrent";
 
-/// Share of the Sender-IDs, in tenths, from which little is left.
+/// Sender-ID usage, in tenths of the capacity, at which `SenderSpaceLow` is reported.
 const SENDER_SPACE_LOW_TENTHS: u64 = 9;
-/// How late a rekey may be in milliseconds before that is told: a new primary has to be found first, now and then.
+/// Delay in milliseconds after which a late rekey is reported. The delay allows for electing a new
+/// primary.
 const OVERDUE_MS: u64 = 60_000;
 
 pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
@@ -31,7 +34,7 @@ pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
         }
         return Finding::new(SIGNING_KEY_READY, true, "Synchronized", message);
     }
-    // Nobody could be asked; a key does not go away.
+    // No primary responded. A signing key does not disappear, so report the previously known key.
     let previous = facts.previous.filter(|_| view.is_none());
     if let Some(key) = previous.and_then(|previous| previous.signing_key.as_ref()) {
         return Finding::new(SIGNING_KEY_READY, true, "Synchronized", &key.fingerprint);
@@ -40,7 +43,7 @@ pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
     Finding::new(SIGNING_KEY_READY, Holds::Unknown, "Generating", message)
 }
 
-/// Key servers that are not admitted, and why.
+/// Returns a message listing the key servers that the Raft cluster rejects, with the reasons.
 fn refused(facts: &Facts<'_>) -> Option<String> {
     let observed = facts.host.as_ref()?.observed;
     let words: Vec<String> = observed

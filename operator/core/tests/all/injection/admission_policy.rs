@@ -19,8 +19,8 @@ fn policy(name: &str) -> Value {
         .expect("the policy is there")
 }
 
-/// What an expression gives. The evaluator for whole policies that the library has is of no use here: it renames keys
-/// with a slash, which labels and annotations have.
+/// Evaluates one CEL expression. The library's evaluator for whole policies cannot be used, because
+/// it renames keys that contain a slash, such as labels and annotations.
 fn evaluate(expression: &Value, given: &[(&str, Value)]) -> cel::Value {
     let text = expression.as_str().expect("an expression");
     let mut context = cel::Context::default().with_all();
@@ -32,7 +32,7 @@ fn evaluate(expression: &Value, given: &[(&str, Value)]) -> cel::Value {
     result.unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// The messages of the validations that do not hold; `None` when the policy does not concern the pod.
+/// Returns the messages of the failed validations, or `None` if the policy does not match the pod.
 fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<Vec<String>> {
     let selectors = pod_selectors(member, "voice");
     let group = json!({ "status": { "podSelectors": selectors } });
@@ -176,7 +176,7 @@ fn a_chosen_pod_without_a_sidecar_is_refused_even_when_no_webhook_was_asked() {
     assert_eq!(messages.len(), 1);
     assert!(messages[0].contains("GroupMember `phones`"), "{messages:?}");
     assert_eq!(verdict(&policy, &injected(), Some(phones)), None);
-    // Not chosen: by another label, by no selector at all.
+    // A pod is not selected if its label differs or the GroupMember has no selector.
     let mut fax = phone();
     fax["metadata"]["labels"] = json!({ "app": "fax" });
     assert_eq!(verdict(&policy, &fax, Some(phones)), Some(vec![]));
@@ -184,7 +184,7 @@ fn a_chosen_pod_without_a_sidecar_is_refused_even_when_no_webhook_was_asked() {
         verdict(&policy, &phone(), Some(by_name("files"))),
         Some(vec![])
     );
-    // An empty selector chooses everything, as in the webhook.
+    // An empty selector matches all pods, as in the webhook.
     let mut all = phones.clone();
     all.spec.pod_selector = Some(crds::v1alpha1::PodSelector::default());
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Which pods get a sidecar, and what is said to those that do not.
+//! Tests which pods are injected, and the messages for pods that are not.
 
 use operator_core::injection::{
     Decision, OperatorIdentity, Reason, TunDevice, defect, joining, leaving,
@@ -114,7 +114,8 @@ fn a_pod_in_the_network_of_its_node_is_let_in_and_marked_once() {
         "{}",
         notice.message
     );
-    // Chosen by its labels, it names nobody, and people are told all the same.
+    // The pod is selected by label and has no annotation, but the failure still names its
+    // GroupMember.
     assert_eq!(notice.members, ["phones"]);
     let marked = patched(&pod, &patch);
     assert_eq!(marked["metadata"]["labels"]["getvpn.dev/role"], "outsider");
@@ -355,7 +356,7 @@ fn a_collector_of_traces_is_told_to_sidecars_with_the_pod_they_are_in() {
     let volume = volumes.into_iter().find(|volume| volume["name"] == *name);
     let source = &volume.expect("a volume")["configMap"];
     assert_eq!(*source, json!({ "name": "trusted", "optional": true }));
-    // Kubernetes puts in only what stands before.
+    // Kubernetes expands `$(NAME)` only for variables that are defined earlier in the list.
     assert!(place("GETVPN_POD_NAMESPACE") < Some(who) && place("GETVPN_POD_NAME") < Some(who));
 }
 
@@ -426,7 +427,7 @@ fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there
     );
     let again = judge_among(&after, &template(), &objects);
     assert_eq!(again, Decision::AlreadyInjected);
-    // Nobody takes the annotation for a promise that the pod made itself.
+    // The webhook does not trust a pod-supplied annotation and overwrites it.
     let mut altered = after.clone();
     altered["metadata"]["annotations"]["getvpn.dev/node-member"] = json!("{}");
     let mended = operations(judge_among(&altered, &template(), &objects));

@@ -1,7 +1,7 @@
-//! Patches as they are, octet by octet.
+//! Golden tests that compare injection patches byte for byte.
 //!
-//! After a wanted change: `GETVPN_BLESS=1 cargo test --workspace --test all golden`, then look at the diff:
-//! it shows what restarts of pods will bring.
+//! After an intended change, run `GETVPN_BLESS=1 cargo test --workspace --test all golden` and
+//! review the diff. It shows how pods will change when they restart.
 
 use serde_json::{Value, json};
 

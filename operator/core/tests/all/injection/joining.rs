@@ -1,4 +1,4 @@
-//! GroupMembers that begin to choose a pod whose sidecar runs.
+//! Tests GroupMembers that start to select a pod whose sidecar is already running.
 
 use crds::v1alpha1::GroupMember;
 use operator_core::conditions::time_from_millis;
@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::{catalog, judge, objects, operations, patched, phone, template};
 
-/// By which GroupMembers a pod takes part that was made with `first` when `all` choose it.
+/// Returns the GroupMembers that apply to a pod that was injected for `first` and is now selected
+/// by `all`.
 fn after(first: &str, all: &[&str]) -> Vec<String> {
     let mut pod = phone();
     pod["metadata"]["labels"] = json!({});
@@ -15,7 +16,7 @@ fn after(first: &str, all: &[&str]) -> Vec<String> {
     let pod = patched(&pod, &operations(judge(&pod, &template())));
     let pod = serde_json::from_value(pod).expect("a pod");
     let objects = objects();
-    // The first of `all` is the oldest.
+    // Assign creation times so that `all` is ordered from oldest to newest.
     let made = all.iter().zip(1..).filter_map(|(name, second)| {
         let mut members = objects.members.iter();
         let found = members.find(|member| member.metadata.name.as_deref() == Some(name));

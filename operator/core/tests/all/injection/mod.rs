@@ -1,4 +1,4 @@
-//! Pods before and after the sidecar is put in.
+//! Sidecar injection tests and their shared fixtures.
 
 mod admission_policy;
 mod decision;
@@ -14,7 +14,7 @@ use crds::v1alpha1::Resources;
 use operator_core::injection::{Addition, Catalog, Decision, Template, TunDevice, decide};
 use serde_json::{Value, json};
 
-/// The template of all tests.
+/// Returns the injection template that all tests use.
 pub(crate) fn template() -> Template {
     Template {
         image: "getvpn/gm-sidecar:0.1.0".to_owned(),
@@ -28,7 +28,8 @@ pub(crate) fn template() -> Template {
     }
 }
 
-/// Two groups that are apart, and GroupMembers that choose by label, by annotation only, and everything else needed.
+/// Returns the shared fixtures: two groups with disjoint rules, GroupMembers that select by label
+/// or only by annotation, and conflicting objects.
 pub(crate) fn objects() -> &'static Manifests {
     static OBJECTS: LazyLock<Manifests> = LazyLock::new(read);
     &OBJECTS
@@ -70,17 +71,17 @@ pub(crate) fn catalog(objects: &Manifests) -> Catalog<'_> {
     )
 }
 
-/// What happens to a pod among [`objects`].
+/// Returns the injection decision for `pod` with the default [`objects`].
 pub(crate) fn judge(pod: &Value, template: &Template) -> Decision {
     judge_among(pod, template, objects())
 }
 
-/// What happens to a pod among other objects.
+/// Returns the injection decision for `pod` with the given `objects`.
 pub(crate) fn judge_among(pod: &Value, template: &Template, objects: &Manifests) -> Decision {
     decide(pod, &catalog(objects), template)
 }
 
-/// A pod as another tool than ours leaves it after applying the operations.
+/// Applies `operations` to `pod` with an independent JSON Patch implementation.
 pub(crate) fn patched(pod: &Value, operations: &[Addition]) -> Value {
     let operations: json_patch::Patch =
         serde_json::from_value(json!(operations)).expect("a JSON patch");
@@ -89,7 +90,7 @@ pub(crate) fn patched(pod: &Value, operations: &[Addition]) -> Value {
     pod
 }
 
-/// The operations of an injection.
+/// Returns the patch of an `Inject` decision. Panics on any other decision.
 pub(crate) fn operations(decision: Decision) -> Vec<Addition> {
     match decision {
         Decision::Inject(injection) => injection.patch,
@@ -97,7 +98,7 @@ pub(crate) fn operations(decision: Decision) -> Vec<Addition> {
     }
 }
 
-/// A group whose GroupMember chooses [`phone`] and has its members on the nodes.
+/// Returns a group whose GroupMember selects [`phone`] and has `placement: Node`.
 pub(crate) fn on_node() -> Manifests {
     let placed = "  placement: Node\n  podSelector: { matchLabels: { app: phone } }\n";
     load(
@@ -110,7 +111,7 @@ pub(crate) fn on_node() -> Manifests {
     )
 }
 
-/// A pod of the application that the first GroupMember chooses.
+/// Returns an application pod that the GroupMember `phones` selects.
 pub(crate) fn phone() -> Value {
     json!({
         "apiVersion": "v1",

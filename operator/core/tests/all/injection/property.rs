@@ -1,4 +1,4 @@
-//! What holds for every pod, whatever else is in it.
+//! Property tests for injection into arbitrary pods.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{judge, operations, patched, template};
 
-/// Any JSON, not too deep.
+/// Generates arbitrary JSON values of limited depth.
 fn any_value() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -26,7 +26,7 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Fields no version of ours knows: their names cannot meet a real one.
+/// Generates unknown fields. The `x-` prefix prevents collisions with real pod fields.
 fn unknown_fields() -> impl Strategy<Value = BTreeMap<String, Value>> {
     prop::collection::btree_map("x-[a-z~/]{1,6}", any_value(), 0..4)
 }
@@ -82,7 +82,8 @@ fn pods() -> impl Strategy<Value = Value> {
         })
 }
 
-/// `after` without what the sidecar brought must be `before`, in every field and every order.
+/// Removes everything that injection added from `after`. The result must equal `before`, including
+/// list order.
 fn without_sidecar(mut after: Value, before: &Value) -> Value {
     let ours = |value: &Value| {
         value["name"]

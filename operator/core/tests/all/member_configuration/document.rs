@@ -1,4 +1,5 @@
-//! The document as a whole: what it says, that the member accepts it, and when it is another.
+//! Tests the configuration document as a whole: its content, its validity for the member, and its
+//! revision.
 
 use crds::member_config::{MemberConfig, NatTraversal};
 use crds::services::Service;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use super::world::{World, address, plain};
 use crate::support::{association, group, member};
 
-/// What a member reads in the document.
+/// Parses and validates `document` as a member would.
 fn accepted(document: &Value) -> MemberConfig {
     let config: MemberConfig = serde_json::from_value(document.clone())
         .unwrap_or_else(|error| panic!("{error}: {document}"));
@@ -77,7 +78,7 @@ fn the_member_itself_accepts_the_document() {
     world.addresses = vec![address("fd00::3")];
     let config = accepted(&world.document());
     assert_eq!(config.groups.len(), 2);
-    // Of the presets and the flow.
+    // The first group has four preset flows and the `nfs` bypass flow.
     let flows = config.groups.iter().map(|group| group.bypass.len());
     assert_eq!(flows.collect::<Vec<_>>(), [4 + 1, 0]);
 }
@@ -222,7 +223,8 @@ fn a_group_that_is_made_again_has_another_origin_and_the_same_document() {
     assert_ne!(second.origins, first.origins);
     assert_eq!(second.origins[0].group_id, first.origins[0].group_id);
     assert!(first.is_of(&first.revision) && !second.is_of(&first.revision));
-    // An operator before the origins named the document alone: members that alternate between the two must rest.
+    // Older operators derived the revision from the document alone. A member that alternates
+    // between old and new operator replicas must not see a change each time.
     let (document, _) = second.revision.split_once('.').expect("two names");
     assert!(first.is_of(document) && second.is_of(document));
 }

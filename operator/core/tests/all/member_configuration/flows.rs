@@ -1,4 +1,4 @@
-//! Flows that go unencrypted: presets and those of the member, before and after registration.
+//! Tests the unencrypted preset and bypass flows, before and after registration.
 
 use serde_json::{Value, json};
 

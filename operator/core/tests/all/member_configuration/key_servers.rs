@@ -1,4 +1,4 @@
-//! Which key servers a member is told of, and in which order it tries them.
+//! Tests the content and order of the key server list in a member's configuration.
 
 use std::net::IpAddr;
 

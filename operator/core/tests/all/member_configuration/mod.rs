@@ -1,4 +1,4 @@
-//! The configuration of a member, and what nodes, pods and Services contribute to it.
+//! Tests a member's configuration and the inputs that it takes from Nodes, Pods and Services.
 
 mod document;
 mod flows;

@@ -1,4 +1,5 @@
-//! What nodes, pods and Services tell: who probes, which name servers are asked, where a Service is.
+//! Tests how probe sources, DNS servers and Service destinations are derived from Nodes, Pods and
+//! Services.
 
 use std::net::IpAddr;
 

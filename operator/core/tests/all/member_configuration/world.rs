@@ -1,4 +1,5 @@
-//! Objects, key servers and surroundings from which a configuration is made.
+//! A test fixture with the objects, key servers and environment from which a member's configuration
+//! is built.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -1,15 +1,15 @@
-//! Objects as users write them, for tests.
+//! Helpers that build YAML manifests for tests.
 
 use crds::Manifests;
 use operator_core::conditions::Finding;
 use operator_core::injection::{Circumstances, allowed};
 
-/// The objects of a file that is accepted.
+/// Parses the manifests in `text`. Panics if they are invalid.
 pub(crate) fn load(text: &str) -> Manifests {
     crds::load("test.yaml", text).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-/// A group; `more` is added to its spec.
+/// Returns the YAML for a GetVpnGroup, with `extra_spec` appended to its spec.
 pub(crate) fn group(name: &str, number: i32, more: &str) -> String {
     let key_servers = if more.contains("keyServersFrom") || more.contains("externalKeyServers") {
         ""
@@ -21,7 +21,8 @@ pub(crate) fn group(name: &str, number: i32, more: &str) -> String {
     )
 }
 
-/// A security association with rules in YAML's flow style; `more` is added to its spec.
+/// Returns the YAML for a SecurityAssociation, with `extra_spec` appended to its spec. `rules` are
+/// in YAML flow style.
 pub(crate) fn association(
     name: &str,
     group: &str,
@@ -38,19 +39,19 @@ pub(crate) fn association(
     )
 }
 
-/// A member; `more` is added to its spec.
+/// Returns the YAML for a GroupMember, with `extra_spec` appended to its spec.
 pub(crate) fn member(name: &str, group: &str, more: &str) -> String {
     format!(
         "---\napiVersion: getvpn.dev/v1alpha1\nkind: GroupMember\nmetadata: {{ name: {name} }}\nspec:\n  groupRef: {{ name: {group} }}\n{more}"
     )
 }
 
-/// A rule that encrypts everything inside a prefix.
+/// Returns a permit rule for all traffic within `prefix`.
 pub(crate) fn permit(name: &str, prefix: &str) -> String {
     format!("name: {name}, action: Permit, source: {prefix}, destination: {prefix}")
 }
 
-/// Nothing stands against sidecars in the pods of a GroupMember.
+/// Returns an `InjectionAllowed` condition that is true.
 pub(crate) fn injected() -> Finding {
     allowed(&Circumstances {
         about_pods: true,

@@ -1,4 +1,4 @@
-//! Volumes of key servers.
+//! Tests for resizing key server volumes.
 
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
@@ -8,7 +8,7 @@ use operator_core::key_server::observed::SetView;
 use super::*;
 use crate::samples::group;
 
-/// An API server with the volume claim of one key server.
+/// Returns a client for a fake API server that has one key server PVC of the given size.
 fn server(size: &'static str) -> Client {
     let answer = move |uri: Uri| async move {
         if !uri.path().ends_with("/state-wan-ks-0") {
@@ -44,7 +44,7 @@ async fn claims_of_an_earlier_group_grow_and_are_then_not_looked_at_again() {
     for (set, claim, expected) in [
         ("first", "1Gi", &grow),
         ("first", "2Gi", &StorageStep::Rest),
-        // A small claim that nobody notices: nobody asked.
+        // The small PVC goes unnoticed, because this StatefulSet was already checked.
         ("first", "1Gi", &StorageStep::Rest),
         ("second", "1Gi", &grow),
     ] {

@@ -1,4 +1,5 @@
-//! A policy of GDOI in the terms of G-IKEv2, as a third-party key server would state it, and what cannot be followed of it.
+//! Converts a GDOI policy to the G-IKEv2 GSA that a third-party key server would send, and detects
+//! unsupported TEKs.
 
 use gdoi::wire::{
     AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupPolicy, KekPolicy,
@@ -12,7 +13,7 @@ use gikev2::wire::{
 use crate::esp::Spi;
 use crate::ip::protocol::UDP;
 
-/// Where rekeys go if their policy names no port (RFC 6407 §2.2).
+/// Destination port for rekeys if the KEK policy specifies no port (RFC 6407 §2.2).
 const PORT: u16 = 848;
 
 /// A TEK that this member cannot use.
@@ -20,11 +21,11 @@ const PORT: u16 = 848;
 #[error("SA {spi}: {problem}")]
 pub(super) struct Lack {
     pub(super) spi: Spi,
-    /// What the key server asks for, and the remedy.
+    /// The unsupported setting and the remedy.
     problem: &'static str,
 }
 
-/// The TEKs of `policy` that cannot be used.
+/// Returns the TEKs of `policy` that this member cannot use.
 pub(super) fn lacks(policy: &GroupPolicy) -> impl Iterator<Item = Lack> {
     policy.teks.iter().filter_map(|tek| {
         Some(Lack {
@@ -54,7 +55,7 @@ fn only_receives(teks: &[TekPolicy]) -> bool {
     teks.iter().all(|tek| tek.direction == Direction::Receive)
 }
 
-/// The same as `policy`, of which nothing [`lacks`].
+/// Converts `policy` to a GSA. The policy must not contain any [`unsupported_teks`].
 pub(super) fn gsa(policy: &GroupPolicy, senders: Option<&SenderIds>) -> GroupSecurityAssociation {
     let delays = policy.group_wide.unwrap_or_default();
     let direction = if only_receives(&policy.teks) {
@@ -76,7 +77,8 @@ pub(super) fn gsa(policy: &GroupPolicy, senders: Option<&SenderIds>) -> GroupSec
     }
 }
 
-/// A policy that has this traffic encrypted, and does not say how.
+/// Returns a GSA that requires encryption for `traffic` but has no transforms, so that the traffic
+/// is blocked.
 pub(super) fn to_protect(traffic: impl IntoIterator<Item = Traffic>) -> GroupSecurityAssociation {
     let policy = |traffic| SaPolicy::Data(esp(wire::Spi::ZERO, traffic, Vec::new()));
     GroupSecurityAssociation {
@@ -88,7 +90,8 @@ pub(super) fn to_protect(traffic: impl IntoIterator<Item = Traffic>) -> GroupSec
     }
 }
 
-/// As far as it says where rekeys arrive; the rest is the receiver's business.
+/// Converts a KEK policy. Only the rekey destination matters here, because the GDOI push receiver
+/// handles the rest.
 fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
     let port = Some(kek.destination.port).filter(|port| *port != 0);
     let destination = Endpoint {
@@ -113,7 +116,7 @@ fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
             let bits = u16::try_from(length.octets() * 8).ok();
             vec![Transform::encryption(EncryptionId::AES_GCM_16, bits)]
         }
-        // Without a cipher it is never installed.
+        // AES-CBC is unsupported. An SA without transforms is never installed.
         EspTransform::AesCbc(..) => Vec::new(),
     };
     DataSaPolicy {

@@ -1,4 +1,4 @@
-//! What must change on a router so that it joins the new groups.
+//! Computes the configuration changes that move a router to the new groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -10,10 +10,12 @@ use crate::import::cisco_ios::convert::{Plan, group};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
 use crate::import::cisco_ios::rule::Rule;
 
-/// Where the search for a free number of an ISAKMP policy begins: behind those that are usual, so that other peers keep theirs.
+/// First number to try for the new ISAKMP policy. It is higher than typical policy numbers, so
+/// other peers keep negotiating their existing policies.
 const POLICY: u32 = 848;
 
-/// Whether the new key servers accept a policy, and it is as strong as the one that a router would get.
+/// Returns whether the new key servers accept `policy` and it is as strong as the policy that the
+/// importer would add.
 pub(super) fn is_enough(policy: &IkePolicy) -> bool {
     policy.pre_shared == Some(true)
         && policy.encryption.as_deref() == Some("aes 256")
@@ -21,7 +23,7 @@ pub(super) fn is_enough(policy: &IkePolicy) -> bool {
         && matches!(policy.group, Some(14 | 19))
 }
 
-/// A group on a router, with placeholders for what is not known of it.
+/// A group as configured on a router, with placeholders if the router's configuration is unknown.
 struct Joined<'a> {
     plan: &'a Plan<'a>,
     split: &'a Split,
@@ -64,22 +66,23 @@ fn placeholders(plan: &Plan<'_>, split: &Split) -> (Group, Vec<CryptoMap>) {
     (group, vec![map])
 }
 
-/// The word, with its space, by which commands are about IPv6.
+/// Returns the `ipv6` keyword with a trailing space, or an empty string for IPv4.
 const fn family(ipv6: bool) -> &'static str {
     if ipv6 { "ipv6 " } else { "" }
 }
 
-/// A router whose changes are collected.
+/// Collects the configuration changes for one router.
 struct Router<'a> {
     device: &'a Device,
-    /// Whether `device` is its configuration, and not an empty one.
+    /// Whether `device` is the router's real configuration rather than an empty placeholder.
     described: bool,
-    /// Names of its access lists.
+    /// Names of the router's ACLs.
     lists: BTreeSet<String>,
     changes: Changes,
 }
 
-/// The changes: first what keeps traffic from going unencrypted meanwhile, last the key servers.
+/// Computes a router's changes. Fail-close comes first, to prevent plaintext leaks during the
+/// migration. The key server switch comes last.
 pub(super) fn of(found: &Found<'_>, key_servers: &[Ipv4Addr]) -> Changes {
     let empty = Device::default();
     let device = found.device.unwrap_or(&empty);
@@ -111,7 +114,7 @@ pub(super) fn of(found: &Found<'_>, key_servers: &[Ipv4Addr]) -> Changes {
 }
 
 impl Router<'_> {
-    /// A name that no list of the router has.
+    /// Returns an ACL name based on `desired` that is unused on the router.
     fn new_list(&mut self, wanted: &str) -> String {
         let mut name = wanted.to_owned();
         let mut count = 1_usize;
@@ -122,7 +125,7 @@ impl Router<'_> {
         name
     }
 
-    /// The entries of the router's own list for an entry of a crypto map.
+    /// Returns the entries of the local ACL that a crypto map entry refers to.
     fn own_entries(&self, map: &CryptoMap) -> Vec<String> {
         let list = map.list.as_ref();
         let list = list.and_then(|(_, name)| self.device.access_lists.get(name));
@@ -130,7 +133,8 @@ impl Router<'_> {
         entries.map(|entry| entry.text.clone()).collect()
     }
 
-    /// Holds back what the groups of a crypto map encrypt while the router has no keys, and nothing else.
+    /// Adds a fail-close ACL that blocks only the traffic that the crypto map's groups encrypt,
+    /// while the router has no keys.
     fn fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&Split, &CryptoMap)]) {
         let present = self.device.fail_close.get(map);
         if present.is_some_and(|it| it.active) {
@@ -146,7 +150,7 @@ impl Router<'_> {
             _ => Vec::new(),
         };
         extend(&mut lines, registrations.chain(exempt).chain(permits), ipv6);
-        // Otherwise the list ends by holding back everything.
+        // Without this final entry, the fail-close ACL would implicitly block all other traffic.
         lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
         let name = self.new_list("GETVPN-FAIL-CLOSE");
         let mut over = in_mode(&commands::list(&name, ipv6), lines);
@@ -162,7 +166,8 @@ impl Router<'_> {
         self.changes.add(why, over, Vec::new());
     }
 
-    /// Policy, identity and key of phase 1, and the check of counters.
+    /// Adds the IKE phase 1 policy, identity and pre-shared key, and disables counter-based
+    /// anti-replay.
     fn registration(&mut self, found: &Found<'_>, key_servers: &[Ipv4Addr]) {
         let ike = &self.device.ike;
         if !ike.policies.iter().any(is_enough) {
@@ -181,7 +186,8 @@ impl Router<'_> {
                 vec![format!("no {policy}")],
             );
         }
-        // Members usually name themselves as their key server does.
+        // If the router's configuration is unknown, assume that it uses the same ISAKMP identity
+        // type as its key server.
         let like = found.memberships.first().map(|it| it.plan.first().0);
         let identity = found
             .device
@@ -219,7 +225,8 @@ impl Router<'_> {
         }
     }
 
-    /// A new list for an entry of a crypto map: its own entries, then what the old key servers told it to leave unencrypted.
+    /// Adds a new local ACL for a crypto map entry: the existing local entries, followed by the
+    /// exemptions that the old key servers distributed.
     fn exemptions(&mut self, joined: &Joined<'_>, map: &CryptoMap) {
         let split = joined.split;
         if split.exemptions.is_empty() && split.registrations.is_empty() {
@@ -271,7 +278,7 @@ impl Router<'_> {
     }
 }
 
-/// Adds the entries for the rules of one family, each once.
+/// Appends ACL entries for the rules of one address family, skipping duplicates.
 fn extend<'a>(lines: &mut Vec<String>, rules: impl Iterator<Item = &'a Rule>, ipv6: bool) {
     let mut known: BTreeSet<String> = lines.iter().cloned().collect();
     let rules = rules.filter(|rule| rule.source.addr().is_ipv6() == ipv6);

@@ -1,4 +1,4 @@
-//! Commands of IOS as text: changes that can be undone, and entries of access lists.
+//! Renders IOS commands: reversible configuration changes and ACL entries.
 
 use ipnet::IpNet;
 use zeroize::Zeroizing;
@@ -7,18 +7,18 @@ use crate::import::cisco_ios::port;
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::plain;
 
-/// Stands for the router's key in a command.
+/// Placeholder for the router's pre-shared key in a command.
 pub(super) const KEY: &str = "<NEW KEY>";
 
-/// Commands for one router, still without its key.
+/// An IOS command script for one router, with a placeholder for the pre-shared key.
 #[derive(Clone, Debug, Default)]
 pub struct Commands(String);
 
 impl Commands {
-    /// The commands with the router's key; without one, with a placeholder.
+    /// Renders the script with `key` substituted. Keeps the placeholder if `key` is `None`.
     pub fn text(&self, key: Option<&str>) -> Zeroizing<String> {
         let key = key.unwrap_or(KEY);
-        // Growing would leave copies of the key behind.
+        // Preallocate, because reallocation would leave copies of the key in freed memory.
         let room = self.0.len() + self.0.matches(KEY).count() * key.len();
         let mut text = Zeroizing::new(String::with_capacity(room));
         for (index, part) in self.0.split(KEY).enumerate() {
@@ -34,28 +34,29 @@ impl Commands {
     }
 }
 
-/// One thing that changes on a router.
+/// One configuration change on a router, with the commands that undo it.
 struct Change {
     why: &'static str,
     over: Vec<String>,
     back: Vec<String>,
 }
 
-/// All that changes on a router, in order.
+/// The ordered configuration changes for one router.
 #[derive(Default)]
 pub(super) struct Changes {
     all: Vec<Change>,
-    /// The router's names of the groups that move.
+    /// Names of the migrated groups, as configured on the router.
     pub(super) groups: Vec<String>,
 }
 
 impl Changes {
-    /// Adds commands, and those that undo them.
+    /// Adds a change and its rollback commands.
     pub(super) fn add(&mut self, why: &'static str, over: Vec<String>, back: Vec<String>) {
         self.all.push(Change { why, over, back });
     }
 
-    /// Puts `new` commands in the place of `old` ones, in the mode that the command `mode` opens.
+    /// Adds a change that replaces the `old` commands with `new` in the configuration mode entered
+    /// by `mode`.
     pub(super) fn replace(
         &mut self,
         why: &'static str,
@@ -70,7 +71,7 @@ impl Changes {
         self.add(why, swap(old, new), swap(new, old));
     }
 
-    /// The way over and the way back.
+    /// Returns the migration script and the rollback script.
     pub(super) fn both_ways(&self, router: &str) -> (Commands, Commands) {
         let over = self.all.iter().map(|it| (Some(it.why), &it.over));
         let back = self.all.iter().rev().map(|it| (None, &it.back));
@@ -107,14 +108,14 @@ impl Changes {
     }
 }
 
-/// Commands in the mode that the command `mode` opens.
+/// Wraps `commands` between the `mode` command and `exit`.
 pub(super) fn in_mode(mode: &str, commands: impl IntoIterator<Item = String>) -> Vec<String> {
     let inner = commands.into_iter().chain(["exit".to_owned()]);
     let inner = inner.map(|command| format!(" {command}"));
     std::iter::once(mode.to_owned()).chain(inner).collect()
 }
 
-/// The command that opens an access list.
+/// Returns the command that starts the definition of a named ACL.
 pub(super) fn list(name: &str, ipv6: bool) -> String {
     if ipv6 {
         format!("ipv6 access-list {name}")
@@ -123,7 +124,7 @@ pub(super) fn list(name: &str, ipv6: bool) -> String {
     }
 }
 
-/// The entries of an access list that fit the packets of a rule.
+/// Returns the ACL entries that match the same packets as `rule`.
 pub(super) fn entries(rule: &Rule) -> Vec<String> {
     let action = if rule.permit { "permit" } else { "deny" };
     let protocol = port::protocol_word(rule.protocol, rule.source.addr().is_ipv6());
@@ -137,7 +138,7 @@ pub(super) fn entries(rule: &Rule) -> Vec<String> {
     entries
 }
 
-/// One end of a rule, once for each range of its ports.
+/// Formats a rule's source or destination in ACL syntax, once per port range.
 fn ends(net: IpNet, ports: &[(u16, u16)]) -> Vec<String> {
     let place = match net {
         _ if net.prefix_len() == 0 => "any".to_owned(),

@@ -1,4 +1,4 @@
-//! Which routers there are, and where they register from.
+//! Discovers the routers to migrate and their registration source addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -10,21 +10,21 @@ use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::running::interface_name;
 
-/// A router.
+/// A router found in the input configurations or named on the command line.
 pub(super) struct Found<'a> {
     pub(super) name: String,
-    /// Its configuration, when that is there.
+    /// The router's configuration, if it is in the input.
     pub(super) device: Option<&'a Device>,
     pub(super) addresses: Vec<Ipv4Addr>,
-    /// The VRFs that it registers in; `None` is the global table.
+    /// The VRFs in which the router registers; `None` is the global routing table.
     pub(super) tables: BTreeSet<Option<&'a str>>,
     pub(super) memberships: Vec<Membership<'a>>,
 }
 
-/// A group that a router is in.
+/// A router's membership in one group.
 pub(super) struct Membership<'a> {
     pub(super) plan: &'a Plan<'a>,
-    /// The group in the router's configuration, and the entries of crypto maps that join it.
+    /// The group as configured on the router, and the crypto map entries that refer to it.
     pub(super) written: Option<(&'a Group, Vec<&'a CryptoMap>)>,
 }
 
@@ -35,7 +35,8 @@ impl Found<'_> {
     }
 }
 
-/// Routers with a configuration, then those of which only the address is known. Without any, one that stands for all.
+/// Returns the routers that have a configuration, followed by routers known only by address. If
+/// there are none, returns one generic template router.
 pub(super) fn all<'a>(
     devices: &'a [Device],
     plans: &'a [Plan<'a>],
@@ -98,7 +99,7 @@ pub(super) fn all<'a>(
     all
 }
 
-/// The router of a configuration, if it is a member of one of the groups.
+/// Returns the router that `device` describes, if it is a member of one of the planned groups.
 fn described<'a>(
     device: &'a Device,
     plans: &'a [Plan<'a>],
@@ -152,7 +153,7 @@ fn described<'a>(
     })
 }
 
-/// The interfaces whose addresses a member registers from.
+/// Returns the interfaces that provide a member's registration source addresses.
 fn sources<'a>(device: &'a Device, group: &Group, map: &CryptoMap) -> Vec<&'a Interface> {
     let chosen = member::registration_interface(device, group, map);
     let all = device.interfaces.iter().chain(&device.other_interfaces);

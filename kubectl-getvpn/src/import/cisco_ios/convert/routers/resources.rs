@@ -1,4 +1,4 @@
-//! Resources that ask for nothing but what GDOI can say.
+//! Builds resources that use only features that GDOI supports.
 
 use ipnet::IpNet;
 
@@ -12,10 +12,11 @@ use crate::import::cisco_ios::device::Replay;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
-/// Distance of the numbers of associations: the hundredth has the largest there is.
+/// Spacing of SecurityAssociation `order` values. The 100th SecurityAssociation gets the maximum
+/// allowed value.
 const STEP: i64 = 100;
 
-/// The GetVpnGroup.
+/// Builds a GetVpnGroup that accepts GDOI members.
 pub(super) fn group(
     plan: &Plan<'_>,
     addresses: &Addresses,
@@ -42,7 +43,7 @@ pub(super) fn group(
     group::object("GetVpnGroup", &plan.name, spec)
 }
 
-/// Notes about registration and rekeys.
+/// Adds notes about changes to registration and rekeys.
 fn explain(plan: &Plan<'_>, notes: &mut Notes) {
     let (device, _, server) = plan.first();
     let mut add = |line, weight, message: &str| notes.add(device.source, line, weight, message);
@@ -77,7 +78,8 @@ fn explain(plan: &Plan<'_>, notes: &mut Notes) {
     }
 }
 
-/// Key servers know a router by its address alone.
+/// Builds an address-based `authorization` field, because key servers identify routers only by
+/// address.
 fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> Option<Node> {
     let (device, _, server) = plan.first();
     let by_address = server.authorization_address.as_ref();
@@ -92,7 +94,8 @@ fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> O
     let known: Vec<IpNet> = routers
         .iter()
         .filter(|router| router.joins(plan))
-        // Of several groups, only its configuration says which a router is in.
+        // With several groups, a router's memberships are known only if its configuration is
+        // available.
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
         .flat_map(|router| &router.addresses)
         .map(|address| IpNet::V4((*address).into()))
@@ -119,7 +122,8 @@ fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> O
     None
 }
 
-/// A SecurityAssociation for each rule that permits: one key of GCM may serve only one.
+/// Builds one SecurityAssociation per permit rule, because with GDOI a GCM key may be used for only
+/// one rule.
 pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
     let (device, _, server) = plan.first();
     let permits = plan.split.iter().flat_map(|split| &split.permits);
@@ -165,7 +169,8 @@ pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes
     nodes
 }
 
-/// A GroupMember for members that are no routers, where no router's configuration gives one.
+/// Builds a GroupMember for gateways and VMs. Used when no router configuration produces a
+/// GroupMember for the group.
 pub(super) fn gateways(
     plan: &Plan<'_>,
     plans: &[Plan<'_>],

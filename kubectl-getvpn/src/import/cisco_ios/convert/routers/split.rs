@@ -1,7 +1,9 @@
-//! The lists of a key server in two parts: what GDOI tells members to encrypt, and what each member must exempt by itself.
+//! Splits a key server's ACLs into permit rules, which GDOI distributes, and exemptions, which each
+//! member must configure locally.
 //!
-//! A member reads its own list before everything that it is told. So an entry that denies moves in front of all that permit, and
-//! may do so only when it takes no packet from an entry that stood before it.
+//! A member evaluates its local ACL before the downloaded policy, so a deny entry moves ahead of
+//! all permit entries. This is allowed only if the deny entry overlaps no permit entry that
+//! preceded it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -14,19 +16,22 @@ use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::port::UDP;
 use crate::import::cisco_ios::rule::{self, Role, Rule};
 
-/// The port of GDOI.
+/// UDP port of GDOI.
 const PORT: u16 = 848;
-/// Most security associations that the ports of one rule become.
+/// Maximum number of SAs that the ports of one rule may expand to.
 const MOST_PORTS: usize = 8;
 
-/// Everything that the old lists encrypt fits one of `permits` and none of `exemptions`.
+/// A group's ACLs, split into distributed permit rules and local exemptions. Every packet that the
+/// original ACLs encrypt matches one of `permits` and none of `exemptions`.
 #[derive(Debug, Default)]
 pub(in crate::import::cisco_ios::convert) struct Split {
-    /// Rules with one port or all at each end, each with the place of its `sa ipsec` in the configuration.
+    /// Permit rules with a single port or any port on each side, each with the index of its
+    /// `sa ipsec` block.
     pub(super) permits: Vec<(usize, Rule)>,
-    /// What the old lists leave unencrypted of those.
+    /// Traffic within `permits` that the original ACLs leave unencrypted.
     pub(crate) exemptions: Vec<Rule>,
-    /// GDOI with the new key servers, where it would be encrypted otherwise.
+    /// Exemptions for GDOI traffic to and from the new key servers that would otherwise be
+    /// encrypted.
     pub(super) registrations: Vec<Rule>,
 }
 
@@ -65,13 +70,13 @@ impl Split {
         split
     }
 
-    /// Whether some packet of `rule` may be one that is encrypted.
+    /// Returns whether the group may encrypt any packet that matches `rule`.
     pub(crate) fn may_encrypt(&self, rule: &Rule) -> bool {
         self.permits.iter().any(|(_, permit)| permit.overlaps(rule))
             && !self.exemptions.iter().any(|it| it.covers(rule))
     }
 
-    /// Whether it is about IPv6. On IOS a group has one family.
+    /// Returns whether the policy is for IPv6. An IOS group has a single address family.
     pub(super) fn is_ipv6(&self) -> bool {
         let mut permits = self.permits.iter();
         permits.all(|(_, rule)| rule.source.addr().is_ipv6())
@@ -113,7 +118,7 @@ impl Split {
     }
 }
 
-/// The rules of all lists in the order in which members read them, each with the place of its `sa ipsec`.
+/// Returns the rules of all ACLs in evaluation order, each with the index of its `sa ipsec` block.
 fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, Rule)> {
     let mut associations: Vec<_> = server.associations.iter().enumerate().collect();
     associations.sort_by_key(|(_, association)| association.number);
@@ -156,7 +161,8 @@ fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, R
     lists.collect()
 }
 
-/// Without the rules that can never be the first to fit. One that denies behind one that permits stays, for its note.
+/// Removes rules that an earlier rule fully shadows. A deny rule shadowed by a permit rule is kept
+/// so that it gets a note.
 fn reachable(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
     let mut kept: Vec<(usize, Rule)> = Vec::new();
     for (place, rule) in rules {
@@ -168,7 +174,7 @@ fn reachable(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
     kept
 }
 
-/// The rules that permit, with one port or all at each end.
+/// Expands the permit rules so that each side has a single port or any port.
 fn permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(usize, Rule)> {
     let mut permits = Vec::new();
     for (place, rule) in rules.iter().filter(|(_, rule)| rule.permit) {
@@ -199,7 +205,8 @@ fn permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(us
     reachable(permits)
 }
 
-/// Each port by itself, or all ports when there are too many. On the wire port 0 means all.
+/// Expands port ranges to individual ports. Falls back to any port if there are too many, or if
+/// they include port 0, which means any port on the wire.
 fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
     let ports = ranges.iter().flat_map(|(first, last)| *first..=*last);
     let ports: Vec<u16> = ports.take(MOST_PORTS + 1).collect();
@@ -209,7 +216,7 @@ fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
     ports.into_iter().map(|port| vec![(port, port)]).collect()
 }
 
-/// GDOI to a key server and from it.
+/// Returns the rules that match GDOI traffic to and from a key server.
 fn registration(key_server: Ipv4Addr) -> [Rule; 2] {
     let there = Rule {
         protocol: Some(UDP),
