@@ -26,7 +26,7 @@ pub fn generate() -> Vec<(String, String)> {
         .map(|kind| {
             let manifest = manifest(kind);
             let name = manifest["metadata"]["name"].as_str();
-            let name = name.expect("the derive names every definition");
+            let name = name.expect("a derived CRD has a name");
             let yaml =
                 serde_saphyr::to_string(&manifest).expect("a JSON value can be written as YAML");
             (format!("{name}.yaml"), format!("{HEADER}{yaml}"))
@@ -40,8 +40,7 @@ pub fn generate() -> Vec<(String, String)> {
 /// If the derived CRD is malformed, which the tests rule out.
 #[must_use]
 pub fn manifest(kind: Kind) -> Value {
-    let mut manifest =
-        serde_json::to_value(kind.definition()).expect("a definition can be written as JSON");
+    let mut manifest = serde_json::to_value(kind.definition()).expect("a CRD serializes to JSON");
     tidy(&mut manifest);
     describe_envelope(&mut schema_of(&mut manifest)["properties"], kind);
     manifest.sort_all_objects();
@@ -61,14 +60,14 @@ impl Kind {
 fn schema_of(manifest: &mut Value) -> &mut Value {
     manifest
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
-        .expect("the derive gives every definition one version with a schema")
+        .expect("a derived CRD has one version with a schema")
 }
 
 /// Adds schemas and descriptions for the standard top-level fields, and defaults `status` to "not
 /// observed yet".
 fn describe_envelope(properties: &mut Value, kind: Kind) {
     let text = |meaning| json!({ "type": "string", "description": meaning, "maxLength": 256 });
-    let version = format!("Version of this object's form: `{GROUP}/{VERSION}`.");
+    let version = format!("API version of this object: `{GROUP}/{VERSION}`.");
     properties["apiVersion"] = text(version);
     properties["kind"] = text(format!("`{kind}`."));
     // A CEL rule's `fieldPath` can refer to `metadata.name` only if the schema declares it. The CEL
@@ -77,10 +76,10 @@ fn describe_envelope(properties: &mut Value, kind: Kind) {
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });
-    properties["spec"]["description"] = json!("What you want.");
+    properties["spec"]["description"] = json!("Desired state.");
     let status = &mut properties["status"];
     remove_defaults(status);
-    status["description"] = json!("What is. Written by the operator only.");
+    status["description"] = json!("Observed state. Written only by the operator.");
     status["default"] = json!({ "observedGeneration": NEVER_OBSERVED });
 }
 
@@ -126,7 +125,7 @@ pub(crate) fn exact_integer(float: f64) -> Option<i64> {
     const LIMIT: f64 = 9_007_199_254_740_992.0;
     #[allow(
         clippy::cast_possible_truncation,
-        reason = "bounded above and below, and whole"
+        reason = "the value is an integer within range"
     )]
     (float.fract() == 0.0 && float.abs() <= LIMIT).then_some(float as i64)
 }

@@ -134,7 +134,7 @@ impl FromStr for PodName {
                 name,
                 uid,
             }),
-            _ => Err("a pod is named as NAMESPACE/NAME/UID".to_owned()),
+            _ => Err("invalid pod reference; expected NAMESPACE/NAME/UID".to_owned()),
         }
     }
 }

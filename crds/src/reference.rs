@@ -11,9 +11,11 @@ use crate::{GROUP, VERSION};
 #[must_use]
 pub fn reference_markdown() -> String {
     let mut page = format!(
-        "<!-- Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit. -->\n\n\
+        "<!-- Generated from the types in crds/src by `cargo run -p crds --example generate`. Do \
+         not edit. -->\n\n\
          # Custom resources\n\n\
-         All kinds are in `{GROUP}/{VERSION}` and belong to a namespace. `kubectl explain` shows the same texts.\n"
+         All kinds are in `{GROUP}/{VERSION}` and are namespaced. `kubectl explain` shows the same \
+         descriptions.\n"
     );
     for kind in Kind::ALL {
         describe(&mut page, kind);

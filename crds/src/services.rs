@@ -176,10 +176,10 @@ mod tests {
             }],
         });
         assert_eq!(
-            serde_json::to_value(&services).expect("plain data"),
+            serde_json::to_value(&services).expect("Services should serialize"),
             document
         );
-        let back: Services = serde_json::from_value(document).expect("the same form");
+        let back: Services = serde_json::from_value(document).expect("Services should deserialize");
         assert_eq!(back, services);
     }
 }

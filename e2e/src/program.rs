@@ -24,6 +24,9 @@ pub fn directory(chosen: Option<&Path>) -> Result<PathBuf> {
     if let Some(chosen) = chosen {
         return Ok(chosen.to_owned());
     }
-    let own = std::env::current_exe().context("this program's own path")?;
-    Ok(own.parent().context("no directory")?.to_owned())
+    let own = std::env::current_exe().context("failed to locate the current executable")?;
+    Ok(own
+        .parent()
+        .context("the current executable has no parent directory")?
+        .to_owned())
 }

@@ -147,7 +147,7 @@ impl Rig {
             "core" => self.name.core_namespace(),
             node => self.lab.place(node)?.namespace.clone(),
         };
-        let (program, arguments) = program.split_first().context("no program is named")?;
+        let (program, arguments) = program.split_first().context("the command is empty")?;
         let mut command = ::processes::inside(&namespace, program);
         Ok(::processes::run(command.args(arguments))?)
     }
@@ -203,7 +203,7 @@ impl Rig {
         let status = self.leader()?;
         let mut groups = status.groups.into_iter();
         let group = groups.find(|group| group.name == self.group());
-        let group = group.context("the primary does not know the group")?;
+        let group = group.context("the primary does not list the group in its status")?;
         Ok((status.name, group))
     }
 
@@ -265,7 +265,7 @@ impl Drop for Rig {
             }
         }
         if let Err(error) = down::down(&self.name) {
-            eprintln!("the lab could not be taken down: {error}");
+            eprintln!("failed to tear down the lab: {error}");
         }
     }
 }

@@ -117,11 +117,11 @@ impl Seen {
 
     fn table(&mut self) -> [(&'static str, &mut u64); 28] {
         [
-            ("datagrams carried", &mut self.datagrams),
+            ("datagrams sent", &mut self.datagrams),
             ("datagrams lost", &mut self.lost),
-            ("datagrams repeated", &mut self.repeated),
+            ("datagrams duplicated", &mut self.repeated),
             ("commands committed", &mut self.committed),
-            ("commands of unknown fate committed", &mut self.unknown),
+            ("commits reported as failed", &mut self.unknown),
             ("commands committed twice", &mut self.proposed_twice),
             ("elections", &mut self.elections),
             (
@@ -136,18 +136,18 @@ impl Seen {
             ("logs discarded", &mut self.diverged),
             ("keys reset", &mut self.resets),
             ("lost evictions repeated", &mut self.evictions_repeated),
-            ("all key servers stood still", &mut self.standstills),
+            ("all key servers suspended", &mut self.standstills),
             ("members restarted", &mut self.member_restarts),
             ("rekeys accepted", &mut self.rekeys_accepted),
             ("registrations", &mut self.registrations),
             ("registrations failed", &mut self.failed_registrations),
             ("registrations without a quorum", &mut self.without_quorum),
             ("evictions", &mut self.evictions),
-            ("unencrypted packets by a deny", &mut self.clear),
+            ("unencrypted packets matching a deny rule", &mut self.clear),
             ("packets sealed", &mut self.sealed),
             ("packets opened", &mut self.opened),
-            ("packets held back", &mut self.held_back),
-            ("replayed packets refused", &mut self.replays_refused),
+            ("packets dropped without a key", &mut self.held_back),
+            ("replayed packets rejected", &mut self.replays_refused),
         ]
     }
 }

@@ -25,7 +25,8 @@ impl Charon {
     /// Starts charon in `namespace`. `swanctl` is the content of its `swanctl.conf`. `files` are
     /// written relative to the configuration directory, for example `x509/peer.pem`.
     pub fn start(namespace: &str, swanctl: &str, files: &[(&str, &[u8])]) -> Result<Self> {
-        let directory = tempfile::tempdir().context("directory for charon")?;
+        let directory =
+            tempfile::tempdir().context("failed to create a temporary directory for charon")?;
         let path = directory.path();
         for name in ["x509", "x509ca", "private", "pkcs8", "rsa", "ecdsa"] {
             fs::create_dir_all(path.join(name))?;
@@ -53,7 +54,7 @@ impl Charon {
             .args(arguments)
             .args(["--uri", &format!("unix://{}", self.socket().display())])
             .output()
-            .context("start swanctl")?;
+            .context("failed to start swanctl")?;
         let printed = [output.stdout, output.stderr]
             .map(|octets| String::from_utf8_lossy(&octets).into_owned())
             .concat();
@@ -76,7 +77,7 @@ impl Charon {
         let deadline = Instant::now() + START;
         while std::os::unix::net::UnixStream::connect(self.socket()).is_err() {
             if self.process.has_ended() {
-                bail!("charon ended: {}", self.log());
+                bail!("charon exited: {}", self.log());
             }
             if Instant::now() > deadline {
                 bail!("charon did not open its control socket: {}", self.log());

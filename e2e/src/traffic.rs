@@ -113,7 +113,7 @@ impl Traffic {
         if plan.to.1.is_multicast() {
             SockRef::from(&sending)
                 .set_multicast_ttl_v4(16)
-                .context("multicast hop limit")?;
+                .context("failed to set the multicast TTL")?;
         }
         receiving.set_read_timeout(Some(LOOK))?;
         let progress = Arc::new(Progress::default());
@@ -175,12 +175,12 @@ impl Traffic {
 /// namespace.
 fn socket_in(name: &str, address: SocketAddr) -> Result<UdpSocket> {
     let socket = namespace::inside(name, || Ok(UdpSocket::bind(address)))?;
-    let socket = socket.with_context(|| format!("bind {address} in {name}"))?;
+    let socket = socket.with_context(|| format!("failed to bind {address} in {name}"))?;
     // Try `SO_RCVBUFFORCE` first. It requires root, but unlike `SO_RCVBUF` it is not capped by the
     // system limit.
     setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
         .or_else(|_| SockRef::from(&socket).set_recv_buffer_size(BUFFER))
-        .context("receive buffer")?;
+        .context("failed to set the receive buffer size")?;
     Ok(socket)
 }
 
@@ -203,7 +203,7 @@ fn join(socket: &UdpSocket, group: IpAddr) -> Result<()> {
         IpAddr::V4(group) => socket.join_multicast_v4(&group, &std::net::Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(group) => socket.join_multicast_v6(&group, 0),
     }
-    .with_context(|| format!("join {group}"))
+    .with_context(|| format!("failed to join multicast group {group}"))
 }
 
 /// Sends packets at the configured rate until stopped. After a late wake-up, it catches up by at

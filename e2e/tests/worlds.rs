@@ -76,13 +76,13 @@ fn no_seed_breaks_a_rule_and_everything_rare_happened() {
     }
     assert!(
         broken.is_empty(),
-        "{} broken:\n{}",
+        "{} seeds violated an invariant:\n{}",
         broken.len(),
         broken.join("\n")
     );
     if seeds.end - seeds.start >= SEEDS {
         for (what, count) in seen.counts() {
-            assert!(count > 0, "{what}: never seen, so never tested");
+            assert!(count > 0, "{what}: no seed covered this event");
         }
     }
 }
@@ -102,7 +102,7 @@ fn in_a_day_of_a_group_that_encrypts_everything_only_what_a_deny_names_is_in_cle
     assert!(day.seen.elections > 1, "the first primary was lost");
     assert!(day.seen.member_restarts > 1);
     for plant in [Plant::OpenMember, Plant::WideDeny] {
-        let violation = run_day(0, Some(plant)).expect_err("something was unencrypted");
+        let violation = run_day(0, Some(plant)).expect_err("the injected bug must leak plaintext");
         assert_eq!(violation.rule, Rule::NothingInClear, "{violation}");
     }
 }
@@ -149,11 +149,11 @@ fn every_planted_defect_is_found_by_its_rule() {
         };
         let mut broken = (0..PLANT_SEEDS).filter_map(|seed| run(seed, Some(plant)).err());
         let found = broken.find(tells);
-        let violation = found.unwrap_or_else(|| panic!("{plant:?} is not found"));
+        let violation = found.unwrap_or_else(|| panic!("{plant:?} was not detected"));
         println!("{plant:?}: {violation}");
         assert!(
             plant.found_by().contains(&violation.rule),
-            "{plant:?} broke another rule: {violation}"
+            "{plant:?} violated an unexpected invariant: {violation}"
         );
     }
 }
@@ -168,7 +168,7 @@ fn after_all_key_servers_stood_still_whoever_registers_talks_with_everybody_at_o
             let event = Event::StandStill { time, corrected };
             let took =
                 run_event(seed, event).unwrap_or_else(|broken| panic!("{event:?}: {broken}"));
-            println!("{event:?}, seed {seed}: in order after {took:?}");
+            println!("{event:?}, seed {seed}: converged after {took:?}");
         }
     }
 }
@@ -177,7 +177,7 @@ fn after_all_key_servers_stood_still_whoever_registers_talks_with_everybody_at_o
 fn no_packet_is_lost_when_everybody_has_to_register_again() {
     for seed in 0..20 {
         let took = run_event(seed, Event::NewEpoch).unwrap_or_else(|broken| panic!("{broken}"));
-        println!("seed {seed}: in order after {took:?}");
+        println!("seed {seed}: converged after {took:?}");
     }
 }
 

@@ -24,19 +24,21 @@ pub(crate) fn check(
     match (&policy.kek, &keys.kek) {
         (Some(kek), Some(key)) => {
             if kek.spi != key.spi {
-                return Err("the key of the KEK must have the SPI of its policy");
+                return Err("the KEK key packet must have the same SPI as the KEK policy");
             }
             if key.iv_and_key.len() != BLOCK + kek.key_length.octets() {
                 return Err(
-                    "a KEK must have an IV of 16 octets and a key as long as its policy says",
+                    "a KEK must consist of a 16-byte IV and a key of the length specified in its policy",
                 );
             }
             if extent == Extent::Whole && key.signature_key.is_none() {
-                return Err("the key that verifies rekeys is missing");
+                return Err("the public key for verifying rekey signatures is missing");
             }
         }
-        (Some(_), None) if extent == Extent::Whole => return Err("the key of the KEK is missing"),
-        (None, Some(_)) => return Err("there is a key of a KEK without a policy"),
+        (Some(_), None) if extent == Extent::Whole => {
+            return Err("the KEK policy has no matching key packet");
+        }
+        (None, Some(_)) => return Err("the KEK key packet has no matching policy"),
         _ => {}
     }
     let mut seen = BTreeSet::new();
@@ -44,30 +46,34 @@ pub(crate) fn check(
         let mut policies = policy.teks.iter().filter(|tek| tek.spi == key.spi);
         let first = policies
             .next()
-            .ok_or("there is a key of a TEK without a policy")?;
+            .ok_or("a TEK key packet has no matching policy")?;
         let integrity = key.integrity.as_ref().map_or(0, gikev2::Secret::len);
         let lengths = (key.encryption.len(), integrity);
         if lengths != first.transform.key_lengths()
             || policies.any(|other| other.transform != first.transform)
         {
-            return Err("the keys of a TEK must be as long as its policy says");
+            return Err("TEK key lengths must match the TEK policy");
         }
         if !seen.insert(key.spi) {
-            return Err("a TEK may have its keys once");
+            return Err("duplicate key packet for a TEK");
         }
         let mut before = keys.teks.iter().take(index);
         if before.any(|other| other.encryption == key.encryption) {
-            return Err("two TEKs may not have the same key: members count IVs for each of them");
+            return Err(
+                "two TEKs must not have the same key: IV counters are per TEK, so IVs would be reused",
+            );
         }
     }
     if extent == Extent::Changes {
         return match keys.sender_ids {
-            Some(_) => Err("Sender-IDs may not come by a rekey: all members would use the same"),
+            Some(_) => {
+                Err("a rekey must not carry Sender-IDs: all members would use the same values")
+            }
             None => Ok(()),
         };
     }
     if policy.teks.iter().any(|tek| !seen.contains(&tek.spi)) {
-        return Err("the keys of a TEK are missing");
+        return Err("a TEK policy has no matching key packet");
     }
     let counted =
         |tek: &TekPolicy| tek.transform.is_counter_mode() && tek.direction != Direction::Receive;

@@ -69,11 +69,11 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     }
     if let Ok(metadata) = std::fs::symlink_metadata(path) {
         if !metadata.file_type().is_socket() {
-            return Err(explain(io::Error::other("is there and is no socket")));
+            return Err(explain(io::Error::other("exists but is not a socket")));
         }
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
             return Err(explain(io::Error::other(
-                "another process answers there; is this member running already?",
+                "another process is listening on this socket; is this member running already?",
             )));
         }
         std::fs::remove_file(path).map_err(explain)?;
@@ -119,7 +119,11 @@ impl Endpoint {
 }
 
 fn ending() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, "the member is ending\n").into_response()
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        "the member is shutting down\n",
+    )
+        .into_response()
 }
 
 async fn status(State(endpoint): State<Endpoint>) -> Response {

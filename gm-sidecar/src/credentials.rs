@@ -75,7 +75,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Confi
         (Some(file), None) => pre_shared_key(&config.resolve(file))?,
         (None, None) => {
             // Unreachable: configuration validation requires credentials.
-            let problem = "names no credentials";
+            let problem = "no pre-shared key or certificate is configured";
             return Err(ConfigError::new(&config.base, problem));
         }
     };
@@ -284,7 +284,7 @@ groups:
         let error = doubts(&issue("web.example", 2030), &good).expect_err("another name");
         let error = error.to_string();
         assert!(
-            error.contains("chain.pem: ") && error.contains("is that of the authority"),
+            error.contains("chain.pem: ") && error.contains("is a CA certificate"),
             "{error}"
         );
     }

@@ -81,7 +81,7 @@ pub struct Guard {
 pub enum GuardError {
     #[error("firewall rules: the program `nft` was not found; install the nftables package")]
     ProgramMissing,
-    #[error("firewall rules: `nft` cannot be run")]
+    #[error("firewall rules: cannot run `nft`")]
     Run(#[source] std::io::Error),
     #[error(
         "firewall rules: the kernel refused the change for lack of privileges; run as root or with \
@@ -89,7 +89,7 @@ pub enum GuardError {
     )]
     Forbidden,
     /// The kernel or `nft` rejected the rules.
-    #[error("firewall rules: `nft` refused: {0}")]
+    #[error("firewall rules: `nft` failed: {0}")]
     Refused(String),
 }
 

@@ -47,8 +47,8 @@ pub struct Arrival {
 #[derive(Debug, thiserror::Error)]
 pub enum IkeError {
     #[error(
-        "ike.port: UDP port {0} is in use by another process; end it, or set `ike: {{ port: 0 }}` \
-         to use any free port"
+        "ike.port: UDP port {0} is in use by another process; stop that process, or set `ike: {{ \
+         port: 0 }}` to use any free port"
     )]
     PortInUse(u16),
     #[error(
@@ -129,7 +129,7 @@ impl IkeSockets {
             Err(IkeError::Forbidden { action }) if action == BIND && self.port != 0 => {
                 tracing::info!(
                     port = self.port,
-                    "the registration port is reserved here; using any free port"
+                    "no permission to bind the registration port; using an ephemeral port"
                 );
                 self.listen(SocketAddr::new(address, 0))
             }
@@ -236,13 +236,14 @@ impl IkeSockets {
             .map_err(explain("mark a socket"))?;
         socket
             .set_nonblocking(true)
-            .map_err(explain("prepare a socket"))?;
+            .map_err(explain("make a socket non-blocking"))?;
         socket.bind(&address.into()).map_err(explain(BIND))?;
-        let socket = UdpSocket::from_std(socket.into()).map_err(explain("watch a socket"))?;
+        let socket = UdpSocket::from_std(socket.into())
+            .map_err(explain("register a socket with the async runtime"))?;
         let socket = Arc::new(socket);
         let local = socket
             .local_addr()
-            .map_err(explain("show a socket's address"))?;
+            .map_err(explain("get a socket's local address"))?;
         drop(self.read(Arc::clone(&socket), local));
         Ok(socket)
     }

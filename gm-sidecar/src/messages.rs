@@ -30,7 +30,7 @@ runtime::messages! {
         code: "registration_started",
         severity: Info,
         text: "registering",
-        advice: "`key_server` says where, `reason` why, `protocol` how.",
+        advice: "The fields `key_server`, `reason` and `protocol` describe the attempt.",
         cisco: "`cgmGdoiGmRegister`, `GM_REGSTER`",
         kubernetes: "",
     }
@@ -46,8 +46,8 @@ runtime::messages! {
         code: "registration_failed",
         severity: Warning,
         text: "registration failed",
-        advice: "`cause` says why. What the member holds stays in force. See [members are not \
-                 registered](../how-to/runbooks/members-unregistered.md).",
+        advice: "`cause` gives the reason. The member's current keys and policy stay active. See \
+                 [members are not registered](../how-to/runbooks/members-unregistered.md).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
     }
@@ -64,7 +64,7 @@ runtime::messages! {
         code: "send_failed",
         severity: Warning,
         text: "cannot send a datagram to a key server",
-        advice: "`error` says why. Check the route to `remote` and the firewall of this host.",
+        advice: "`error` gives the reason. Check the route to `remote` and the firewall of this host.",
         cisco: "",
         kubernetes: "",
     }
@@ -72,7 +72,7 @@ runtime::messages! {
         code: "registration_waiting",
         severity: Info,
         text: "waiting to register",
-        advice: "All key servers were asked in vain; they are asked again after `wait_seconds`.",
+        advice: "Registration failed with every key server. The member retries after `wait_seconds`.",
         cisco: "",
         kubernetes: "Event `NotRegistered` of the pod",
     }
@@ -80,8 +80,9 @@ runtime::messages! {
         code: "registration_due",
         severity: Info,
         text: "registration due",
-        advice: "`reason` says why: a key nears its end and no rekey came (`traffic_key_expiry`, `rekey_key_expiry`), or \
-                 for example `unknown_spi`, `time_skew`, `address_changed`, `excluded`, `administrator`.",
+        advice: "`reason` gives the trigger: a key is about to expire and no rekey arrived \
+                 (`traffic_key_expiry`, `rekey_key_expiry`), or for example `unknown_spi`, \
+                 `time_skew`, `address_changed`, `excluded`, `administrator`.",
         cisco: "`cgmGdoiGmReRegister`, `GM_RE_REGISTER`; `GM_CLEAR_REGISTER` (`administrator`)",
         kubernetes: "",
     }
@@ -89,16 +90,16 @@ runtime::messages! {
         code: "rekey_accepted",
         severity: Info,
         text: "rekey accepted",
-        advice: "`age_milliseconds` says how long ago the key server sent it. One that is late is taken, and its times count from \
-                 when it was sent.",
-        cisco: "`cgmGdoiGmRekeyReceived`, `GM_RECV_REKEY`; `GM_CONV_SA_DUPLEX` when the group ends to only \
-                receive",
+        advice: "`age_milliseconds` is the time since the key server sent the rekey. A late rekey \
+                 is accepted, and its lifetimes count from when it was sent.",
+        cisco: "`cgmGdoiGmRekeyReceived`, `GM_RECV_REKEY`; `GM_CONV_SA_DUPLEX` when the group \
+                leaves receive-only mode",
         kubernetes: "condition `PolicyInSync` of the GroupMember",
     }
     REKEY_REPEATED {
         code: "rekey_repeated",
         severity: Debug,
-        text: "rekey repeated",
+        text: "duplicate rekey received",
         advice: "",
         cisco: "",
         kubernetes: "",
@@ -107,9 +108,11 @@ runtime::messages! {
         code: "rekey_refused",
         severity: Warning,
         text: "rekey refused",
-        advice: "`label` says why: `replayed` (`cause` has the number that came and the lowest that is taken), `signature`, \
-                 `integrity`, `unknown_spi`, `content` and others. One a second is logged for each `label`, all are counted; \
-                 `left_out` says how many were not logged. A member that misses a rekey registers again before its keys end.",
+        advice: "`label` gives the reason: `replayed` (`cause` has the received message number \
+                 and the lowest acceptable number), `signature`, `integrity`, `unknown_spi`, \
+                 `content` and others. All rejections are counted, but only one per second is \
+                 logged for each `label`; `left_out` is the number of suppressed lines. A member \
+                 that misses a rekey registers again before its keys expire.",
         cisco: "`cgmGdoiGmRekeyFailure`, `GDOI_REKEY_FAILURE`; `GDOI_REKEY_SEQ_FAILURE` (`replayed`), `UNEXPECTED_SIGKEY` \
                 (`signature`), `GM_HASH_FAIL` (`integrity`), `PSEUDO_TIME_TOO_OLD` (`too_old`)",
         kubernetes: "condition `PolicyInSync` of the GroupMember",
@@ -118,7 +121,7 @@ runtime::messages! {
         code: "excluded",
         severity: Warning,
         text: "excluded from the group",
-        advice: "The member was evicted, or was silent for too long. It registers again, and is refused if it was evicted.",
+        advice: "The member was evicted, or was unresponsive for too long. It registers again, and is rejected if it was evicted.",
         cisco: "`GM_RECV_DELETE`",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -126,7 +129,8 @@ runtime::messages! {
         code: "policy_unusable",
         severity: Error,
         text: "the group's policy cannot be used by this member",
-        advice: "`cause` says why. Is the member older than the key servers? For GDOI see [what the group must \
+        advice: "`cause` gives the reason. Check whether the member runs an older version than \
+                 the key servers. For GDOI see [what the group must \
                  use](../how-to/gdoi-key-servers.md#what-the-group-must-use).",
         cisco: "`GM_REJECTING_SA_PAYLOAD`",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
@@ -135,23 +139,24 @@ runtime::messages! {
         code: "attributes_ignored",
         severity: Info,
         text: "private attributes of the rekey policy are ignored",
-        advice: "A GDOI key server sent the attributes `numbers`. If it removes the member for not acknowledging rekeys, have it \
-                 ask for the acknowledgements of RFC 8263.",
+        advice: "A GDOI key server sent the attributes listed in `numbers`. If it removes the \
+                 member for not acknowledging rekeys, configure it to request RFC 8263 \
+                 acknowledgements.",
         cisco: "",
         kubernetes: "",
     }
     VOLUME_NEARLY_USED {
         code: "volume_nearly_used",
         severity: Info,
-        text: "a traffic key has sealed nearly as much as is allowed",
-        advice: "The group gets its next key early. If this is often so, raise `lifetimeKilobytes` of the SecurityAssociation.",
+        text: "a traffic key has nearly reached its volume lifetime",
+        advice: "The group gets its next key early. If this happens often, raise `lifetimeKilobytes` of the SecurityAssociation.",
         cisco: "",
         kubernetes: "",
     }
     KEYS_EXPIRED {
         code: "keys_expired",
         severity: Warning,
-        text: "no key is left to send with: protected traffic is dropped",
+        text: "all outbound traffic keys have expired: protected traffic is dropped",
         advice: "See [members are not registered](../how-to/runbooks/members-unregistered.md).",
         cisco: "no SA for matched traffic",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
@@ -168,10 +173,11 @@ runtime::messages! {
         code: "packets_dropped",
         severity: Warning,
         text: "packets were dropped",
-        advice: "`reason` is that of `getvpn_member_drops_total`, `packets` how many since the last such line; there is one a \
-                 minute for each reason. See [many repeated packets](../how-to/runbooks/replay-drops-high.md) for `replayed`, \
-                 [packets outside of the window of pseudotime](../how-to/runbooks/pseudotime-drift.md) for \
-                 `outside_time_window`.",
+        advice: "`reason` matches the label of `getvpn_member_drops_total`, and `packets` is the \
+                 count since the previous line. At most one line per minute is logged for each \
+                 reason. See [many replayed packets](../how-to/runbooks/replay-drops-high.md) for \
+                 `replayed`, [packets outside the pseudotime \
+                 window](../how-to/runbooks/pseudotime-drift.md) for `outside_time_window`.",
         cisco: "`PKT_REPLAY_ERR` (`replayed`), `TIMEBASED_REPLAY_FAILED` (`outside_time_window`), no SA for matched traffic \
                 (`no_security_association`)",
         kubernetes: "",
@@ -179,28 +185,30 @@ runtime::messages! {
     SOURCE_NOT_COVERED {
         code: "source_not_covered",
         severity: Warning,
-        text: "packets for an address that a permit covers come from one that no permit covers and are not encrypted",
-        advice: "If addresses are translated before this member, permit the translated ones; if the packets may be clear, deny \
-                 them.",
+        text: "packets are not encrypted: their destination matches a permit rule but their source does not",
+        advice: "If the packets are source-NATed before they reach this member, permit the \
+                 translated addresses. If they may stay unencrypted, add a deny rule.",
         cisco: "",
         kubernetes: "",
     }
     PACKET_SOCKETS_OPEN {
         code: "packet_sockets_open",
         severity: Warning,
-        text: "this kernel cannot filter packet sockets; containers with NET_RAW can send past the firewall rules",
-        advice: "It takes Linux 5.16 or later with `CONFIG_NETFILTER_EGRESS` and `CONFIG_IP_ROUTE_CLASSID`. Or drop the capability, as \
-                 Pod Security `restricted` demands.",
+        text: "this kernel cannot filter packet sockets; containers with NET_RAW can bypass the firewall rules",
+        advice: "Filtering requires Linux 5.16 or later with `CONFIG_NETFILTER_EGRESS` and \
+                 `CONFIG_IP_ROUTE_CLASSID`. Alternatively, drop the capability, as Pod Security \
+                 `restricted` requires.",
         cisco: "",
         kubernetes: "",
     }
     OTHER_TUNNELS {
         code: "other_tunnels",
         severity: Warning,
-        text: "there are other tunnels here; what they send through protected interfaces is dropped until a key server admits this \
-               member",
-        advice: "`devices` names them. If they must work before, free the packets in which they send (their port or protocol) in \
-                 `allowClear`, and in `bypass` if these shall never be encrypted.",
+        text: "this host has other tunnels; their traffic on protected interfaces is dropped \
+               until a key server admits this member",
+        advice: "`devices` lists the tunnels. If they must work before registration, add their \
+                 outer port or protocol to `allowClear`. Also add it to `bypass` if their packets \
+                 should never be encrypted.",
         cisco: "",
         kubernetes: "",
     }
@@ -208,8 +216,8 @@ runtime::messages! {
         code: "guard_altered",
         severity: Warning,
         text: "another program changed the firewall rules; restoring them",
-        advice: "Find out who: another program that writes nftables, or an administrator. See [protected traffic arrives or would \
-                 leave unencrypted](../how-to/runbooks/clear-traffic.md).",
+        advice: "Find the process or administrator that modifies nftables. See [protected traffic \
+                 arrives or would leave unencrypted](../how-to/runbooks/clear-traffic.md).",
         cisco: "",
         kubernetes: "",
     }
@@ -217,7 +225,7 @@ runtime::messages! {
         code: "guard_failed",
         severity: Error,
         text: "the firewall rules could not be changed; the old ones stay active",
-        advice: "`error` is the kernel's answer. The member is not ready until it works.",
+        advice: "`error` is the kernel's error. The member is not ready until the update succeeds.",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -225,7 +233,7 @@ runtime::messages! {
         code: "routes_failed",
         severity: Error,
         text: "routes could not be changed; protected traffic may drop",
-        advice: "`error` is the kernel's answer. The member is not ready until it works.",
+        advice: "`error` is the kernel's error. The member is not ready until the update succeeds.",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }

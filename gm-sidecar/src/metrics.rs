@@ -37,7 +37,11 @@ impl LatestReport {
 /// Creates a registry that exports `latest` as metrics.
 pub fn registry(latest: LatestReport) -> Registry {
     let mut registry = Registry::with_prefix("getvpn_member");
-    registry.register("build", "What runs", Info::new(runtime::version::labels()));
+    registry.register(
+        "build",
+        "Version and commit of this binary",
+        Info::new(runtime::version::labels()),
+    );
     registry.register_collector(Box::new(ReportCollector(latest)));
     registry.register_collector(Box::new(Counts(messages::ALL)));
     registry
@@ -60,7 +64,7 @@ impl Collector for ReportCollector {
         )?;
         scrape.gauges(
             "fail_closed",
-            "Whether everything not allowed is dropped, because a group was never joined",
+            "Whether all traffic that is not explicitly allowed is dropped because a group was never joined",
             single(flag(report.guard.closed)),
         )?;
         scrape.gauges(
@@ -92,7 +96,7 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     )?;
     scrape.counters(
         "octets",
-        "Octets of the inner packets encrypted and sent, or received and decrypted",
+        "Bytes of the inner packets encrypted and sent, or received and decrypted",
         each(|packets| [packets.sent_octets, packets.received_octets]),
     )?;
     // Export the zero counts that the report omits. `rate()` would miss the first drop if the
@@ -101,11 +105,7 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
         let count = report.drops.get(reason.label()).copied().unwrap_or(0);
         (vec![("reason", reason.label().to_owned())], as_value(count))
     });
-    scrape.counters(
-        "drops",
-        "Packets dropped by the packet path",
-        drops.collect(),
-    )?;
+    scrape.counters("drops", "Packets dropped by the data path", drops.collect())?;
     scrape.gauges(
         "replay_windows",
         "Replay windows, one for each sender and key",
@@ -113,7 +113,7 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     )?;
     scrape.counters(
         "replay_windows_evicted",
-        "Replay windows that made room for others",
+        "Replay windows evicted because the table was full",
         single(as_value(report.replay_windows.evicted)),
     )?;
     let by_rule = report.guard.drops.iter();
@@ -125,7 +125,7 @@ fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
     )?;
     scrape.counters(
         "guard_unmatched",
-        "Packets for addresses that a permit covers, from addresses that none covers: not encrypted",
+        "Unencrypted packets that match a permit rule's destination but no permit rule's source",
         single(as_value(report.guard.unmatched.values().sum())),
     )
 }
@@ -143,7 +143,7 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
     )?;
     scrape.gauges(
         "traffic_key_remaining_seconds",
-        "Time until the last traffic key ends",
+        "Time until the last traffic key expires",
         each(|group| {
             let remaining = group.traffic_keys.iter().map(|key| key.remaining_seconds);
             remaining.reduce(f64::max)
@@ -151,7 +151,7 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
     )?;
     scrape.gauges(
         "rekey_sa_remaining_seconds",
-        "Time until the Rekey SA ends",
+        "Time until the Rekey SA expires",
         each(|group| group.rekey_sa_remaining_seconds),
     )?;
     scrape.gauges(
@@ -179,7 +179,7 @@ fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result
             rekeys.push((labels(cause), as_value(count)));
         }
     }
-    let help = "Rekey messages received, by what became of them";
+    let help = "Rekey messages received, by result";
     scrape.counters("rekeys", help, rekeys)
 }
 

@@ -296,7 +296,7 @@ impl Network {
 
     async fn limit_reads(&self, tun_index: u32, bytes: u32) {
         if let Err(error) = self.kernel.set_largest_segmentation(tun_index, bytes).await {
-            tracing::debug!(%error, "cannot set the size of reads from the TUN device");
+            tracing::debug!(%error, "cannot set the TUN device's maximum GSO size");
         }
     }
 

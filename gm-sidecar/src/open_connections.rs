@@ -150,7 +150,7 @@ pub(crate) fn adopt(
         tracing::info!(
             ?addresses,
             count = movable.len(),
-            "a pod took over the translation of open connections"
+            "moved the NAT entries of open connections from the node into a pod"
         );
     }
     Ok(unknown)

@@ -10,7 +10,7 @@ pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
         work();
     })
     .join()
-    .expect("what was to be shown");
+    .expect("test thread panicked");
 }
 
 /// Builds a single-threaded tokio runtime.

@@ -32,7 +32,7 @@ pub fn can_administer_network() -> bool {
 /// [`PrivilegeError`]. The member can continue with the capabilities that it has.
 pub fn reduce() -> Result<(), PrivilegeError> {
     let refused = |action| move |source| PrivilegeError { action, source };
-    let before = capabilities(None).map_err(refused("show capabilities"))?;
+    let before = capabilities(None).map_err(refused("read the process's capabilities"))?;
     let kept = before.permitted.intersection(KEPT);
     for capability in CapabilitySet::all().difference(kept).iter() {
         match remove_capability_from_bounding_set(capability) {
@@ -40,7 +40,7 @@ pub fn reduce() -> Result<(), PrivilegeError> {
             // The bounding set matters only for executables that grant capabilities, which
             // `no_new_privs` already prevents.
             Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
-            Err(source) => return Err(refused("limit capabilities of programs")(source)),
+            Err(source) => return Err(refused("reduce the capability bounding set")(source)),
         }
     }
     let sets = CapabilitySets {
@@ -48,11 +48,11 @@ pub fn reduce() -> Result<(), PrivilegeError> {
         permitted: kept,
         inheritable: kept,
     };
-    set_capabilities(None, sets).map_err(refused("give up capabilities"))?;
+    set_capabilities(None, sets).map_err(refused("drop capabilities"))?;
     for capability in kept.iter() {
         // Ambient capabilities let the `nft` child process work when the member is not root.
         configure_capability_in_ambient_set(capability, true)
-            .map_err(refused("pass capabilities on"))?;
+            .map_err(refused("set ambient capabilities"))?;
     }
     Ok(())
 }

@@ -206,7 +206,8 @@ fn in_pod() -> Result<(), Failure> {
     })?;
     // Dropping the tokio runtime has closed the sockets that the successor needs to bind.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
-    handed_over.map_err(|error| Failure::running(format!("cannot hand over: {error}")))
+    handed_over
+        .map_err(|error| Failure::running(format!("cannot hand over to the next process: {error}")))
 }
 
 fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
@@ -225,7 +226,9 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
         return Ok(());
     }
     for obstacle in check::obstacles(&config) {
-        answer(format_args!("warning: `run` would end here: {obstacle}\n"))?;
+        answer(format_args!(
+            "warning: `run` would fail on this host: {obstacle}\n"
+        ))?;
     }
     if config.failure_mode == FailureMode::FailClosed {
         // Ignore errors: failing to list the tunnels does not make the configuration invalid.
@@ -234,8 +237,8 @@ fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
             .unwrap_or_default();
         if !devices.is_empty() {
             answer(format_args!(
-                "note: other tunnels on this host: {}; what they send through {} is dropped until a key server admits this \
-                 member, except what `allowClear` frees\n",
+                "note: other tunnels on this host: {}; their traffic on {} is dropped until a key \
+                 server admits this member, except for flows listed in `allowClear`\n",
                 devices.join(", "),
                 config.interfaces.join(", ")
             ))?;
@@ -249,7 +252,7 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
     let socket = config.control_socket();
     if let Some(process) = client::listener(&socket) {
         return Err(Failure::running(format!(
-            "the member `{}` is running: {process} answers at {}. Without its firewall rules protected traffic would leave unencrypted. End it first, for example with `systemctl stop gm-sidecar`",
+            "the member `{}` is running: {process} is listening on {}. Without its firewall rules protected traffic would leave unencrypted. Stop the member first, for example with `systemctl stop gm-sidecar`",
             config.name,
             socket.display()
         )));

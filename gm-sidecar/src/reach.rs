@@ -78,7 +78,7 @@ pub fn reach(question: &Question) -> Result<(), String> {
     ask(question).map_err(|error| match (error.kind(), &question.through) {
         (ErrorKind::TimedOut, None) => format!("{host} did not answer within {seconds} s"),
         (ErrorKind::TimedOut, Some(device)) => {
-            format!("no answer of {host} came by {device} within {seconds} s")
+            format!("no response from {host} arrived on {device} within {seconds} s")
         }
         _ => format!("{host}: {error}"),
     })
@@ -108,7 +108,7 @@ fn socket(question: &Question) -> io::Result<Socket> {
     let domain = Domain::for_address(question.target);
     let socket = Socket::new(domain, kind, Some(protocol)).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => io::Error::other(
-            "no echo requests may be sent from here, as `net.ipv4.ping_group_range` leaves this program's group out",
+            "cannot send ICMP echo requests: this process's group is outside `net.ipv4.ping_group_range`",
         ),
         _ => error,
     })?;
@@ -120,7 +120,9 @@ fn socket(question: &Question) -> io::Result<Socket> {
         let port = question.source_port;
         socket
             .bind(&SocketAddr::new(any, port).into())
-            .map_err(|error| io::Error::other(format!("cannot ask from port {port}: {error}")))?;
+            .map_err(|error| {
+                io::Error::other(format!("cannot bind source port {port}: {error}"))
+            })?;
     }
     Ok(socket)
 }

@@ -124,7 +124,7 @@ groups:
     fn in_use(update: &Update) -> Vec<u8> {
         match &update.settings[0].credentials {
             Credentials::Certificate(certificate) => certificate.chain[0].clone(),
-            Credentials::PreSharedKey(_) => panic!("it has certificates"),
+            Credentials::PreSharedKey(_) => panic!("expected certificate credentials"),
         }
     }
 
@@ -147,12 +147,12 @@ groups:
         let second = certify(home, &key);
         let update = renewal.renewed().expect("new credentials");
         assert_eq!(in_use(&update), second);
-        assert!(renewal.renewed().is_none(), "they are in use");
+        assert!(renewal.renewed().is_none(), "already reloaded");
 
         std::fs::write(home.join("chain.pem"), "half a certif").expect("written");
-        assert!(renewal.renewed().is_none(), "it cannot be used");
+        assert!(renewal.renewed().is_none(), "the certificate is truncated");
         let third = certify(home, &key);
-        let update = renewal.renewed().expect("it is whole now");
+        let update = renewal.renewed().expect("the certificate is valid again");
         assert_eq!(in_use(&update), third);
     }
 }

@@ -393,7 +393,7 @@ impl State {
         match &result {
             Ok(_) => kernel.health.unblock(TABLES),
             Err(error) => {
-                tracing::error!(%error, "cannot update the roster or the translation of Services; retrying");
+                tracing::error!(%error, "cannot update the roster or the Service NAT rules; retrying");
                 kernel.health.block(TABLES, error.to_string());
             }
         }

@@ -132,12 +132,12 @@ pub fn doubts(
         Err(error) => {
             let hint = match error {
                 CertificateError::UnknownIssuer { .. } => {
-                    "; if that is an intermediate authority, add its certificate to chainFile"
+                    "; if the issuer is an intermediate CA, add its certificate to chainFile"
                 }
                 _ => "",
             };
             doubts.push(format!(
-                "members that trust only the authorities in trustFile will refuse this key server: {error}{hint}"
+                "members that trust only the CAs in trustFile will reject this key server: {error}{hint}"
             ));
         }
     }
@@ -157,7 +157,7 @@ fn own_identity(
         IdentityKind::DistinguishedName => {
             let own = certificate.ok_or_else(|| {
                 refuse(
-                    "a DistinguishedName is proven by authentication.certificate, which is not set",
+                    "a DistinguishedName identity requires authentication.certificate, which is not set",
                 )
             })?;
             own.distinguished_name()
@@ -172,7 +172,7 @@ fn own_identity(
 
 fn identification(identity: &IdentityPattern) -> Result<Identification, &'static str> {
     if identity.value.contains('*') {
-        return Err("one identity is needed, not a pattern");
+        return Err("expected a single identity, not a wildcard pattern");
     }
     match identity.kind {
         IdentityKind::Fqdn => Ok(Identification::fqdn(&identity.value.to_ascii_lowercase())),
@@ -181,12 +181,12 @@ fn identification(identity: &IdentityPattern) -> Result<Identification, &'static
             .value
             .parse()
             .map(Identification::address)
-            .map_err(|_| "the value is no IP address"),
-        IdentityKind::DistinguishedName => {
-            Err("a DistinguishedName is proven by a certificate, not by a pre-shared key")
-        }
+            .map_err(|_| "the value is not an IP address"),
+        IdentityKind::DistinguishedName => Err(
+            "a DistinguishedName identity requires a certificate and cannot use a pre-shared key",
+        ),
         IdentityKind::FqdnByPreSharedKey => {
-            Err("this type is for the policies of groups; write FQDN")
+            Err("this identity type is only valid in group policies; use FQDN")
         }
     }
 }

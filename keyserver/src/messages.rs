@@ -57,8 +57,8 @@ runtime::messages! {
     REGISTERED_WITHOUT_QUORUM {
         code: "registered_without_quorum",
         severity: Warning,
-        text: "member registered without a quorum; it registers again when there is one",
-        advice: "It has the traffic keys that exist and gets no rekeys until then.",
+        text: "member registered without a quorum; it will re-register once the quorum is restored",
+        advice: "The member has the existing traffic keys and receives no rekeys until the quorum is restored.",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -82,8 +82,8 @@ runtime::messages! {
         code: "stood_still",
         severity: Warning,
         text: "this machine was suspended or its clock jumped forward: the primary replaces all keys and sends members the group's time",
-        advice: "A virtual machine stands still while it is saved, copied or moved. See [packets outside of the window of \
-                 pseudotime](../how-to/runbooks/pseudotime-drift.md).",
+        advice: "A virtual machine is suspended while it is saved, copied or moved. See [packets \
+                 outside of the window of pseudotime](../how-to/runbooks/pseudotime-drift.md).",
         cisco: "",
         kubernetes: "Event `RekeySent` of the group",
     }
@@ -100,7 +100,7 @@ runtime::messages! {
         code: "partial_start",
         severity: Warning,
         text: "electing a primary although another key server may hold a newer state",
-        advice: "Start all key servers. One that knows further evictions repeats them when it joins.",
+        advice: "Start all key servers. A key server that has recorded additional evictions repeats them when it joins.",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
@@ -108,7 +108,7 @@ runtime::messages! {
         code: "log_diverged",
         severity: Error,
         text: "the other key servers were restored from snapshots and lost committed changes; discarding the log and joining them",
-        advice: "This key server repeats the evictions that it knows. [Apply the policy \
+        advice: "This key server repeats the evictions that it has recorded. [Apply the policy \
                  again](../how-to/backup-and-restore.md#after-a-restore).",
         cisco: "",
         kubernetes: "",
@@ -117,7 +117,7 @@ runtime::messages! {
         code: "eviction_repeated",
         severity: Warning,
         text: "repeating an eviction that the other key servers lost",
-        advice: "The member may have had the group's keys since the others were restored.",
+        advice: "The member may have had the group's keys since the other key servers were restored.",
         cisco: "",
         kubernetes: "",
     }
@@ -133,7 +133,7 @@ runtime::messages! {
         code: "rekey_unconfirmed",
         severity: Warning,
         text: "members did not confirm a rekey and may still use the old keys",
-        advice: "`silent` says how many. See [rekeys are not acknowledged](../how-to/runbooks/rekey-unacknowledged.md).",
+        advice: "`silent` is the number of members that did not confirm. See [rekeys are not acknowledged](../how-to/runbooks/rekey-unacknowledged.md).",
         cisco: "",
         kubernetes: "",
     }
@@ -141,7 +141,7 @@ runtime::messages! {
         code: "send_failed",
         severity: Warning,
         text: "cannot send a datagram to a member",
-        advice: "`error` says why. Check `ike.addresses`, the route to `remote` and the firewall of this host.",
+        advice: "`error` gives the cause. Check `ike.addresses`, the route to `remote` and the firewall of this host.",
         cisco: "",
         kubernetes: "",
     }
@@ -149,7 +149,8 @@ runtime::messages! {
         code: "member_ahead",
         severity: Warning,
         text: "a member's time is ahead of this key server's: all members get the group's time in a rekey",
-        advice: "The key server's machine stood still, or the member's clock is fast. See [packets outside of the window of \
+        advice: "The key server's machine was suspended, or the member's clock is fast. See \
+                 [packets outside of the window of \
                  pseudotime](../how-to/runbooks/pseudotime-drift.md).",
         cisco: "",
         kubernetes: "Event `RekeySent` of the group",
@@ -158,9 +159,11 @@ runtime::messages! {
         code: "registration_refused",
         severity: Info,
         text: "registration refused",
-        advice: "`cause` says why: `group_not_found`, `identity`, `address`, `evicted`, `proposal`, `capabilities`, \
-                 `encapsulation`, `anti_replay`, `rekey_transport`, `no_keys`, `too_often`, `no_quorum`, `sender_ids`, `full`, \
-                 `timed_out` or `internal`. See [members are not registered](../how-to/runbooks/members-unregistered.md).",
+        advice: "`cause` is one of `group_not_found`, `identity`, `address`, `evicted`, \
+                 `proposal`, `capabilities`, `encapsulation`, `anti_replay`, `rekey_transport`, \
+                 `no_keys`, `too_often`, `no_quorum`, `sender_ids`, `full`, `timed_out` or \
+                 `internal`. See [members are not \
+                 registered](../how-to/runbooks/members-unregistered.md).",
         cisco: "`KS_BAD_ID` (`group_not_found`), `UNAUTHORIZED_IDENTITY` (`identity`), `UNAUTHORIZED_IPADDR` (`address`), \
                 `KS_GM_REVOKED` (`evicted`), `KS_GM_REJECTS_SA_PAYLOAD` (`capabilities`)",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
@@ -169,7 +172,7 @@ runtime::messages! {
         code: "authenticated",
         severity: Info,
         text: "peer authenticated",
-        advice: "An IKEv2 peer that asked for no group.",
+        advice: "An IKEv2 peer authenticated without requesting a group.",
         cisco: "",
         kubernetes: "",
     }
@@ -177,8 +180,9 @@ runtime::messages! {
         code: "authentication_failed",
         severity: Warning,
         text: "peer refused",
-        advice: "`cause` says what is wrong with its certificate, its pre-shared key or its name. One a second is logged, all \
-                 are counted; `left_out` says how many were not logged.",
+        advice: "`cause` describes the problem with the peer's certificate, pre-shared key or \
+                 identity. Every failure is counted, but at most one per second is logged; \
+                 `left_out` is the number suppressed.",
         cisco: "`KS_HASH_FAIL`, `KS_UNAUTHORIZED`",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
     }
@@ -186,7 +190,7 @@ runtime::messages! {
         code: "rejected",
         severity: Debug,
         text: "message rejected",
-        advice: "Anybody can cause it with a single datagram. `getvpn_registration_rejected_total` counts by reason.",
+        advice: "Any host can trigger this with a single datagram. `getvpn_registration_rejected_total` counts rejections by reason.",
         cisco: "",
         kubernetes: "",
     }
@@ -194,7 +198,7 @@ runtime::messages! {
         code: "policy_unusable",
         severity: Warning,
         text: "a member cannot use the group's policy",
-        advice: "Its own log says why, with the same code.",
+        advice: "The member logs the cause under the same code.",
         cisco: "`KS_GM_REJECTS_SA_PAYLOAD`",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
     }
@@ -202,15 +206,15 @@ runtime::messages! {
         code: "member_left",
         severity: Info,
         text: "member leaves",
-        advice: "It says so itself. For one whose pod is gone the operator does.",
+        advice: "The member reported its departure, or the operator did because the member's pod is gone.",
         cisco: "`cgmGdoiKeyServerGmDeleted`",
         kubernetes: "",
     }
     CERTIFICATE_ENDED {
         code: "member_certificate_ended",
         severity: Warning,
-        text: "the certificate of a member has ended and it did not register with another: it is excluded, and all keys are replaced",
-        advice: "It may register again with a valid certificate. See [certificates](../how-to/certificates.md).",
+        text: "a member's certificate expired before it registered with a new one; excluding the member and replacing all keys",
+        advice: "The member may register again with a valid certificate. See [certificates](../how-to/certificates.md).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -218,7 +222,7 @@ runtime::messages! {
         code: "members_removed",
         severity: Info,
         text: "members removed",
-        advice: "They left, were evicted, or did not acknowledge rekeys for too long.",
+        advice: "The members left, were evicted, or did not acknowledge rekeys for too long.",
         cisco: "`cgmGdoiKeyServerGmDeleted`, `KS_NACK_GM_EJECT`; `KS_LAST_GM` when `getvpn_keyserver_members` falls to 0",
         kubernetes: "condition `Registered` of the GroupMember",
     }
@@ -226,7 +230,7 @@ runtime::messages! {
         code: "rekeyed",
         severity: Info,
         text: "rekey committed",
-        advice: "`reason` says why keys changed, `members` to how many it is sent, `evicted` which members it excludes.",
+        advice: "`reason` is the cause of the rekey, `members` the number of recipients, and `evicted` the members that it excludes.",
         cisco: "`cgmGdoiKeyServerRekeyPushed`, `KS_SEND_UNICAST_REKEY`, `KS_SEND_MCAST_REKEY`; `KS_REKEY_TRANS_2_MULTI` and \
                 `KS_REKEY_TRANS_2_UNI` with `reason` `Policy`",
         kubernetes: "Event `RekeySent` of the group",
@@ -243,8 +247,8 @@ runtime::messages! {
         code: "rekey_delivered",
         severity: Info,
         text: "rekey delivered",
-        advice: "`silent` members did not acknowledge it. See [members do not acknowledge \
-                 rekeys](../how-to/runbooks/rekey-unacknowledged.md).",
+        advice: "`silent` is the number of members that did not acknowledge the rekey. See \
+                 [members do not acknowledge rekeys](../how-to/runbooks/rekey-unacknowledged.md).",
         cisco: "",
         kubernetes: "Event `RekeyIncomplete` of the group when members are silent",
     }
@@ -267,16 +271,17 @@ runtime::messages! {
     SIGNING_KEY_FAILED {
         code: "signing_key_failed",
         severity: Warning,
-        text: "no signing key; retrying",
-        advice: "Until there is one, the group has no keys and no member can register.",
+        text: "cannot generate the signing key; retrying",
+        advice: "Until it has a signing key, the group has no keys and no member can register.",
         cisco: "`cgmGdoiKeyServerNoRsaKeys`, `KS_NO_RSA_KEYS`",
         kubernetes: "condition `SigningKeyReady` of the group",
     }
     ADMIN_REQUEST {
         code: "admin_request",
         severity: Info,
-        text: "a client of the admin API asked for a change or for a key",
-        advice: "`subject` and `peer` say who, `request` and `object` for what, `result` what became of it. See [who changed \
+        text: "admin API client requested a change or a key export",
+        advice: "`subject` and `peer` identify the client, `request` and `object` the operation, \
+                 and `result` its outcome. See [who changed \
                  what](../how-to/administrators.md#who-changed-what).",
         cisco: "",
         kubernetes: "",
@@ -284,25 +289,25 @@ runtime::messages! {
     ROLE_CHANGED {
         code: "role_changed",
         severity: Info,
-        text: "this key server has another role",
-        advice: "If it changes again and again, look at the network between the key servers and at the latency of their \
-                 volumes.",
+        text: "key server role changed",
+        advice: "If the role changes repeatedly, check the network between the key servers and \
+                 the latency of their volumes.",
         cisco: "`cgmGdoiKeyServerRoleChange`, `COOP_KS_TRANS_TO_PRI`",
         kubernetes: "Events `PrimaryElected`, `PrimaryMoved`, `QuorumLost` and `QuorumRestored` of the group",
     }
     PRIMARY_SILENT {
         code: "primary_silent",
         severity: Info,
-        text: "nothing heard from the primary: asking it",
-        advice: "The other key servers are asked too whether they hear it. An election follows when a majority does not.",
+        text: "no heartbeat from the primary; probing it",
+        advice: "The other key servers are also asked whether they receive its heartbeats. An election follows when a majority does not.",
         cisco: "",
         kubernetes: "",
     }
     ELECTION {
         code: "election",
         severity: Info,
-        text: "the primary is silent: election",
-        advice: "`no_answer` names the key servers that did not answer, `hear_nothing_either` those that agree.",
+        text: "the primary is not responding; starting an election",
+        advice: "`no_answer` names the key servers that did not respond. `hear_nothing_either` names the key servers that also receive no heartbeats.",
         cisco: "`COOP_KS_ELECTION`",
         kubernetes: "Event `PrimaryElected` of the group",
     }
@@ -318,7 +323,7 @@ runtime::messages! {
         code: "peer_unreachable",
         severity: Warning,
         text: "a key server cannot be reached",
-        advice: "`why` says what stands in the way. See [one more lost key server ends the \
+        advice: "`why` gives the cause. See [one more lost key server ends the \
                  quorum](../how-to/runbooks/quorum-at-risk.md).",
         cisco: "`cgmGdoiKeyServerPeerUnreachable`, `COOP_KS_UNREACH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
@@ -327,65 +332,66 @@ runtime::messages! {
         code: "connection_renewed",
         severity: Info,
         text: "renewed the connection to a key server",
-        advice: "Another connection took its place while it still worked. See [certificates](../how-to/certificates.md).",
+        advice: "The old connection was replaced before it expired. See [certificates](../how-to/certificates.md).",
         cisco: "",
         kubernetes: "",
     }
     CONNECTION_NOT_RENEWED {
         code: "connection_not_renewed",
         severity: Warning,
-        text: "the connection to a key server cannot be renewed yet; the old one stays in use until it ends",
-        advice: "`why` says what stands in the way. After credentials were replaced it passes when every key server has \
-                 them.",
+        text: "the connection to a key server cannot be renewed yet; the old one stays in use until it expires",
+        advice: "`why` gives the cause. After a credential rotation, this resolves once every key \
+                 server has the new credentials.",
         cisco: "",
         kubernetes: "",
     }
     PEER_UNAUTHORIZED {
         code: "peer_unauthorized",
         severity: Info,
-        text: "refused a connection to the key servers' consensus",
-        advice: "A client without a certificate of this set of key servers tried to join them. One a second is logged, all are \
-                 counted; `left_out` says how many were not logged.",
+        text: "rejected an unauthorized Raft connection",
+        advice: "A client without a key server certificate for this cluster tried to connect. \
+                 Every attempt is counted, but at most one per second is logged; `left_out` is the \
+                 number suppressed.",
         cisco: "`COOP_KS_UNAUTH`",
         kubernetes: "",
     }
     PEER_FOREIGN {
         code: "peer_foreign",
         severity: Warning,
-        text: "refused a key server of another incarnation; it belongs to another formation or to a restored backup",
-        advice: "Empty the data directory of the one that is wrong, and it joins again.",
+        text: "rejected a key server of another incarnation; its state comes from a different Raft cluster or a restored backup",
+        advice: "Empty the data directory of the key server with the wrong state so that it can rejoin.",
         cisco: "`COOP_CONFIG_MISMATCH`",
         kubernetes: "condition `SigningKeyReady` of the group, reason `KeyServerMismatch`",
     }
     PEER_NOT_CONFIGURED {
         code: "peer_not_configured",
         severity: Warning,
-        text: "a key server that the configuration does not name wants to take part, and is not taken in",
-        advice: "If it belongs to them, name it in `cooperative.initialMembers` of the others. If you do not know it, the credentials of the key servers have leaked: issue new ones.",
+        text: "rejected a join request from a key server that is not in the configuration",
+        advice: "If the key server is yours, add it to `cooperative.initialMembers` on the other key servers. If you do not know it, the credentials of the key servers have leaked: issue new ones.",
         cisco: "`COOP_KS_UNAUTH`",
         kubernetes: "condition `SigningKeyReady` of the group, reason `KeyServerMismatch`",
     }
     REFUSED_BY_PEER {
         code: "refused_by_peer",
         severity: Warning,
-        text: "a key server refuses to work with this one",
-        advice: "`refusal` says why.",
+        text: "a peer rejected this key server",
+        advice: "`refusal` gives the reason.",
         cisco: "`COOP_CONFIG_MISMATCH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
     NOT_COOPERATING {
         code: "not_cooperating",
         severity: Info,
-        text: "this key server does not work with the others",
-        advice: "`what` says what it waits for. See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
+        text: "this key server is waiting for the Raft cluster",
+        advice: "`what` describes what the key server is waiting for. See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
     COOPERATION_CHANGED {
         code: "cooperation_changed",
         severity: Info,
-        text: "the primary changes who works together or who votes",
-        advice: "`step` says how.",
+        text: "changing the Raft membership",
+        advice: "`step` describes the change.",
         cisco: "`COOP_KS_ADD`, `COOP_KS_REMOVE`",
         kubernetes: "`status.keyServers.peers` of the group",
     }
@@ -393,15 +399,15 @@ runtime::messages! {
         code: "volume_nearly_full",
         severity: Warning,
         text: "the volume with the data directory is nearly full",
-        advice: "Make room or enlarge it. A key server that cannot write ends, and goes on when it can.",
+        advice: "Free up space or enlarge the volume. A key server that cannot write exits, and resumes once it can write again.",
         cisco: "",
         kubernetes: "",
     }
     STORE_FAILED {
         code: "store_failed",
         severity: Error,
-        text: "the store cannot go on",
-        advice: "The key server ends and starts again. Look at its volume: is it full, or gone?",
+        text: "fatal storage error",
+        advice: "The key server exits and restarts. Check whether its volume is full or missing.",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }

@@ -83,34 +83,38 @@ impl Metrics {
         let mut figures = Figures(Registry::with_prefix("getvpn"));
         let metrics = Self {
 primary: figures.add("keyserver_primary", "1 while this key server is primary"),
-quorum: figures.add("keyserver_quorum", "1 while this key server works with a quorum of the others; 0 when it can make no key"),
-term: figures.add("keyserver_raft_term", "Term of the consensus"),
-commit_lag: figures.add("keyserver_raft_commit_lag_entries", "Log entries that are not applied here yet"),
-voters: figures.add("keyserver_voters", "Voting key servers by whether the primary reaches them; only the primary says so"),
+quorum: figures.add("keyserver_quorum", "1 while this key server is part of a quorum; 0 when no new keys can be created"),
+term: figures.add("keyserver_raft_term", "Current Raft term"),
+commit_lag: figures.add("keyserver_raft_commit_lag_entries", "Raft log entries that this key server has not applied yet"),
+voters: figures.add("keyserver_voters", "Voting key servers by reachability from the primary; reported only by the primary"),
 peers_refused: figures.add("keyserver_peers_refused", "Connections and messages that did not come from a key server of this group"),
-connections_renewed: figures.add("keyserver_connections_renewed", "Connections to other key servers that another one replaced before their end"),
+connections_renewed: figures.add("keyserver_connections_renewed", "Connections to other key servers that were replaced before they expired"),
 peer_messages: figures.add("keyserver_peer_messages", "Messages sent to and received from each of the other key servers"),
-peer_octets: figures.add("keyserver_peer_octets", "Octets of the messages sent to and received from each of the other key servers"),
-volume_free: figures.add("keyserver_volume_free_octets", "Octets that can still be written to the volume with the data directory; without any the key server ends"),
+peer_octets: figures.add("keyserver_peer_octets", "Bytes of the messages sent to and received from each of the other key servers"),
+volume_free: figures.add("keyserver_volume_free_octets", "Free bytes on the volume with the data directory; the key server exits when the volume is full"),
 volume_size: figures.add("keyserver_volume_size_octets", "Size of the volume with the data directory"),
-group_info: figures.add("keyserver_group_info", "1 for each group, with the number by which members know it"),
-members_capacity: figures.add("keyserver_members_capacity", "Members that a group can have"),
+group_info: figures.add("keyserver_group_info", "1 for each group, labelled with its group ID"),
+members_capacity: figures.add("keyserver_members_capacity", "Maximum number of members in a group"),
 members: figures.add("keyserver_members", "Members registered with a group"),
-gdoi_members: figures.add("keyserver_gdoi_members", "Registered members that speak GDOI; only for groups that admit it"),
+gdoi_members: figures.add("keyserver_gdoi_members", "Registered members that use GDOI; reported only for groups that allow GDOI"),
 sender_ids_free: figures.add("sender_ids_free", "Sender-IDs a group can grant before a new epoch"),
 sender_ids_capacity: figures.add("sender_ids_capacity", "Sender-IDs a group can grant in one epoch"),
 next_rekey: figures.add("next_rekey_timestamp_seconds", "When the next planned rekey of a group is due"),
-traffic_key_expiry: figures.add("traffic_key_expiry_timestamp_seconds", "When members hold no traffic key any more for something that the group protects"),
-rekeys: figures.add("rekey", "Rekeys by result; each is counted by the key server that made it"),
-acknowledgement_seconds: figures.add_with("rekey_acknowledgement_seconds", "From commit of a rekey to an acknowledgement of it", seconds()),
-registration_seconds: figures.add_with("registration_seconds", "From the first datagram of a registration to its end", Family::new_with_constructor(seconds)),
-registration_rejected: figures.add("registration_rejected", "Registrations and messages that were refused"),
-certificate_expiry: figures.add("certificate_expiry_timestamp_seconds", "When a certificate in use ends"),
-certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When a certificate in use is to be renewed"),
+traffic_key_expiry: figures.add("traffic_key_expiry_timestamp_seconds", "Earliest time at which members run out of traffic keys for any of the traffic that the group protects"),
+rekeys: figures.add("rekey", "Rekeys by result; each is counted by the key server that created it"),
+acknowledgement_seconds: figures.add_with("rekey_acknowledgement_seconds", "Time from the commit of a rekey to a member's acknowledgement", seconds()),
+registration_seconds: figures.add_with("registration_seconds", "Time from the first datagram of a registration to its completion", Family::new_with_constructor(seconds)),
+registration_rejected: figures.add("registration_rejected", "Registrations and messages that were rejected"),
+certificate_expiry: figures.add("certificate_expiry_timestamp_seconds", "When a certificate in use expires"),
+certificate_renewal: figures.add("certificate_renewal_timestamp_seconds", "When a certificate in use is due for renewal"),
 };
         metrics.begin_with_zeros();
         let Figures(mut registry) = figures;
-        registry.register("build", "What runs", Info::new(runtime::version::labels()));
+        registry.register(
+            "build",
+            "Build information",
+            Info::new(runtime::version::labels()),
+        );
         registry
             .sub_registry_with_prefix("keyserver")
             .register_collector(Box::new(Counts(messages::ALL)));

@@ -54,7 +54,7 @@ fn find<T>(wanted: &str, choose: impl FnMut(InterfaceAddress) -> Option<T>) -> i
     getifaddrs()?.find_map(choose).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrNotAvailable,
-            format!("no interface with an address of this IP version is or has `{wanted}`"),
+            format!("no interface matching `{wanted}` has an address of this IP version"),
         )
     })
 }
@@ -72,7 +72,7 @@ mod tests {
             hop_limit: 9,
             interface,
         };
-        prepare(&any, Ipv4Addr::UNSPECIFIED.into(), route(Some("lo"))).expect("there is one");
+        prepare(&any, Ipv4Addr::UNSPECIFIED.into(), route(Some("lo"))).expect("lo exists");
         let socket = SockRef::from(&any);
         assert_eq!(
             (
@@ -82,7 +82,9 @@ mod tests {
             (Some(Ipv4Addr::LOCALHOST), Some(9))
         );
         let refused = prepare(&any, Ipv4Addr::LOCALHOST.into(), route(Some("nowhere0")));
-        let words = refused.expect_err("there is none").to_string();
+        let words = refused
+            .expect_err("the interface does not exist")
+            .to_string();
         assert!(words.contains("`nowhere0`"), "{words}");
     }
 }

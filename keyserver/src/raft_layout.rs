@@ -22,7 +22,7 @@ use crate::raft_types::{
 
 /// An error decoding a Raft record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("record of another layout: {0}")]
+#[error("malformed Raft record: {0}")]
 pub(crate) struct LayoutError(String);
 
 /// Conversion between an openraft type and its stable, serializable record.
@@ -40,7 +40,7 @@ pub(crate) fn write(value: &impl Layout) -> Zeroizing<Vec<u8>> {
 pub(crate) fn parse<T: Layout>(octets: &[u8]) -> Result<T, LayoutError> {
     match postcard::take_from_bytes(octets) {
         Ok((record, [])) => T::restore(record),
-        Ok((_, rest)) => Err(LayoutError(format!("{} octets too long", rest.len()))),
+        Ok((_, rest)) => Err(LayoutError(format!("{} trailing bytes", rest.len()))),
         Err(error) => Err(LayoutError(error.to_string())),
     }
 }

@@ -127,7 +127,7 @@ macro_rules! octets {
 
         impl fmt::Debug for $name {
             fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(formatter, concat!(stringify!($name), "({} octets)"), self.0.len())
+                write!(formatter, concat!(stringify!($name), "({} bytes)"), self.0.len())
             }
         }
 
@@ -210,7 +210,7 @@ mod tests {
         let command = CommandOctets::new(b"secret key".to_vec());
         assert_eq!(
             format!("{command} {command:?}"),
-            "CommandOctets(10 octets) CommandOctets(10 octets)"
+            "CommandOctets(10 bytes) CommandOctets(10 bytes)"
         );
     }
 

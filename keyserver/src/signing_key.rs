@@ -50,25 +50,27 @@ pub struct SigningKeyMaterial {
 #[derive(Debug, thiserror::Error)]
 pub enum SigningKeyError {
     /// The passphrase is too short to protect a key.
-    #[error("passphrase: it has {0} characters, at least {SHORTEST_PASSPHRASE} are needed")]
+    #[error("passphrase: {0} characters is too short; at least {SHORTEST_PASSPHRASE} are needed")]
     Passphrase(usize),
     /// The input is not an encrypted PKCS#8 PEM file.
     #[error(
-        "encryptedPem: {0}; expected is a PEM file that begins with -----BEGIN ENCRYPTED PRIVATE KEY-----"
+        "encryptedPem: {0}; expected a PEM file that begins with -----BEGIN ENCRYPTED PRIVATE KEY-----"
     )]
     Format(String),
     /// Decryption with the passphrase failed.
     #[error(
-        "encryptedPem: it cannot be decrypted; the passphrase is another one, or the file is damaged"
+        "encryptedPem: the key cannot be decrypted; the passphrase is wrong or the file is damaged"
     )]
     Decrypt,
     /// The key is too small or too large.
     #[error(
-        "encryptedPem: an RSA key of {0} bits; from {SMALLEST_RSA_BITS} to {LARGEST_RSA_BITS} are accepted, {RSA_BITS} are recommended"
+        "encryptedPem: unsupported RSA key size of {0} bits; use {SMALLEST_RSA_BITS} to {LARGEST_RSA_BITS} bits ({RSA_BITS} recommended)"
     )]
     Size(usize),
     /// The key is neither RSA nor Ed25519.
-    #[error("encryptedPem: a key of algorithm {0}; RSA and Ed25519 keys can sign rekeys")]
+    #[error(
+        "encryptedPem: unsupported key algorithm {0}; only RSA and Ed25519 keys can sign rekeys"
+    )]
     Algorithm(String),
     /// The key is malformed or fails its consistency checks.
     #[error("encryptedPem: the key is not valid: {0}")]
@@ -123,7 +125,7 @@ pub fn import(
     let (label, document) = SecretDocument::from_pem(encrypted_pem)
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;
     if label != "ENCRYPTED PRIVATE KEY" {
-        return Err(SigningKeyError::Format(format!("it holds a {label}")));
+        return Err(SigningKeyError::Format(format!("found PEM label {label}")));
     }
     let encrypted = EncryptedPrivateKeyInfoRef::from_der(document.as_bytes())
         .map_err(|error| SigningKeyError::Format(error.to_string()))?;
@@ -206,7 +208,7 @@ mod tests {
 
     fn refused(result: Result<SigningKeyMaterial, SigningKeyError>) -> SigningKeyError {
         match result {
-            Ok(_) => panic!("it was accepted"),
+            Ok(_) => panic!("the key was accepted"),
             Err(error) => error,
         }
     }

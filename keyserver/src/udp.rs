@@ -38,7 +38,7 @@ pub struct Datagram {
 pub enum UdpError {
     /// A socket cannot be bound.
     #[error(
-        "ike: UDP {address}: {cause}; another process uses the port, the address is not of this host, or the permission to bind ports below 1024 is missing"
+        "ike: UDP {address}: {cause}; another process uses the port, the address does not belong to this host, or the permission to bind ports below 1024 is missing"
     )]
     Bind {
         address: SocketAddr,
@@ -240,7 +240,7 @@ async fn read(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<
             }
             // The error comes from an ICMP response to an earlier datagram. The socket remains
             // usable.
-            Err(error) => tracing::debug!(%local, %error, "receiving"),
+            Err(error) => tracing::debug!(%local, %error, "UDP receive failed"),
         }
     }
 }
@@ -299,7 +299,7 @@ mod tests {
         let refused = ask("127.0.0.3".parse().expect("address"), port).await;
         let mut buffer = [0; 16];
         let answer = refused.recv(&mut buffer).await;
-        assert!(answer.is_err(), "the host itself says that nobody is there");
+        assert!(answer.is_err(), "expected ICMP port unreachable");
         let _asked = ask(own, port).await;
         assert_eq!(named.receive().await.local.ip(), own);
         drop(named);

@@ -47,7 +47,7 @@ impl fmt::Display for Room {
         if self.is_scarce() {
             write!(
                 formatter,
-                "; make room, for without any the key server ends"
+                "; free up space, because the key server exits when the volume is full"
             )?;
         }
         Ok(())
@@ -68,7 +68,7 @@ mod tests {
         let words = room(1 << 19, 10 << 20).to_string();
         assert_eq!(
             words,
-            "0.5 MiB of 10.0 MiB are free; make room, for without any the key server ends"
+            "0.5 MiB of 10.0 MiB are free; free up space, because the key server exits when the volume is full"
         );
     }
 
@@ -77,7 +77,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let later = directory.path().join("state").join("ks-0");
         let (here, there) = (Room::of(directory.path()), Room::of(&later));
-        let size = |room: io::Result<Room>| room.expect("the system tells").size;
+        let size = |room: io::Result<Room>| room.expect("statvfs succeeds").size;
         assert_eq!(size(here), size(there));
     }
 }

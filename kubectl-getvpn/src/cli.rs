@@ -35,7 +35,7 @@ const EXAMPLES: &str = "Examples:
   kubectl getvpn import cisco-ios ks.cfg gm.cfg
   kubectl getvpn lab up -f examples/quickstart.yaml
 
-Exit codes: 0 fine, 1 error, 2 usage or environment, 3 checks failed.";
+Exit codes: 0 success, 1 error, 2 usage or environment, 3 checks failed.";
 
 /// Arguments that describe the packet for `explain`.
 #[derive(clap::Args, Debug)]
@@ -91,7 +91,7 @@ pub enum Command {
     /// Print a shell completion script, or the helper script that kubectl runs to complete
     /// `kubectl getvpn`
     #[command(
-        after_help = "Examples:\n  source <(kubectl-getvpn completion bash)\n  kubectl getvpn completion kubectl > ~/.cargo/bin/kubectl_complete-getvpn\n\nkubectl finds that program by its name on the PATH, once it is executable."
+        after_help = "Examples:\n  source <(kubectl-getvpn completion bash)\n  kubectl getvpn completion kubectl > ~/.cargo/bin/kubectl_complete-getvpn\n\nFor kubectl to find the helper script, it must have this name, be executable and be on the PATH."
     )]
     Completion {
         /// Shell to generate completions for, or kubectl
@@ -112,7 +112,7 @@ pub enum ImportCommand {
     /// members
     #[command(
         name = "cisco-ios",
-        after_help = "Notes about what was not carried over go to standard error, and into the YAML as comments.\n\nExamples:\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg > groups.yaml\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg --keep-routers routers --key-server 192.0.2.10 > groups.yaml"
+        after_help = "Notes about settings that were not converted are printed to standard error and added to the YAML as comments.\n\nExamples:\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg > groups.yaml\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg --keep-routers routers --key-server 192.0.2.10 > groups.yaml"
     )]
     CiscoIos {
         /// Router configuration files
@@ -175,7 +175,7 @@ pub enum LabCommand {
     /// Apply changed resources to a running lab: rules, lifetimes, member settings, and more
     /// members
     #[command(
-        after_help = "Other key servers, fewer members and other sites need a new lab.\n\nExamples:\n  kubectl getvpn lab apply -f examples/quickstart.yaml\n  kubectl getvpn lab apply -f examples/quickstart.yaml --members 6"
+        after_help = "Changing key servers or sites, or removing members, requires a new lab.\n\nExamples:\n  kubectl getvpn lab apply -f examples/quickstart.yaml\n  kubectl getvpn lab apply -f examples/quickstart.yaml --members 6"
     )]
     Apply {
         #[command(flatten)]

@@ -63,7 +63,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Lab(command) => Ok(lab::run(command, output)?),
         #[cfg(not(target_os = "linux"))]
         Command::Lab(_) => Err(Failure::Lab(LabError::Environment(
-            "a lab needs the network namespaces of Linux: run this command on a Linux host or in a Linux virtual machine"
+            "a lab needs Linux network namespaces: run this command on a Linux host or in a Linux virtual machine"
                 .to_owned(),
         ))),
         Command::Import(ImportCommand::CiscoIos {
@@ -81,7 +81,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Explain { file, packet } if file.is_empty() => cluster::explain(&arguments.cluster, &packet),
         Command::Explain { file, packet } => {
             let address = |text: &str| {
-                let message = format!("{text:?} is not an IP address; leave out --file to name pods");
+                let message = format!("{text:?} is not an IP address; omit --file to use pod names");
                 text.parse().map_err(|_| Failure::usage(message))
             };
             let question = packet.question(address(&packet.source)?, address(&packet.destination)?);

@@ -207,7 +207,7 @@ fn but(
             ", but the member has `direction: InboundOnly`: it is sent unencrypted".to_owned()
         }
         _ if question.may_be_registration(REGISTRATION_PORTS) => {
-            ", unless it is a registration or a rekey: those go unencrypted between members and key servers, whatever the rules say"
+            ", unless it is a registration or a rekey: those go unencrypted between members and key servers, regardless of the rules"
                 .to_owned()
         }
         _ => String::new(),

@@ -372,7 +372,7 @@ mod tests {
         object["metadata"]["generation"] = json!(1);
         let seen = metadata(&server.put(PATH, object.clone()));
         let changed = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
-        assert!(changed.expect("looked at"));
+        assert!(changed.expect("apply succeeds"));
         let seen = metadata(&server.get(PATH).expect("ours"));
         let again = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
         assert!(!again.expect("nothing to do"), "{seen:?}");
@@ -380,7 +380,7 @@ mod tests {
         let labels = std::mem::take(&mut object["metadata"]["labels"]);
         let seen = metadata(&server.put(PATH, object));
         let changed = applier.ensure(&wanted("1", "x"), Some(&seen)).await;
-        assert!(changed.expect("made right"));
+        assert!(changed.expect("labels are restored"));
         assert_eq!(
             server.get(PATH).expect("ours")["metadata"]["labels"],
             labels

@@ -33,7 +33,7 @@ const MEMBER_CERTIFICATE_SECONDS: u64 = 7 * 24 * 3600;
 pub enum AuthorityError {
     /// The leader has not created the group's CAs yet.
     #[error(
-        "the authorities of group `{0}` are not made yet; wait for the operator to look after the group"
+        "the CAs of group `{0}` do not exist yet; wait for the operator to reconcile the group"
     )]
     NotMade(String),
     /// The group's members do not use certificates issued by the operator.
@@ -42,12 +42,12 @@ pub enum AuthorityError {
     /// The user-provided Secret with the key server certificate is missing or has no valid
     /// `ca.crt`.
     #[error(
-        "Secret `{0}`, which the group names, must be there and hold `ca.crt`, the authorities of its certificate in PEM"
+        "Secret `{0}` referenced by the group must exist and contain `ca.crt`, the PEM CA bundle for its certificate"
     )]
     UserSecret(String),
     /// The CA Secret exists, but its content is invalid.
     #[error(
-        "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore it, or delete it to make new authorities"
+        "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore it, or delete it to generate new CAs"
     )]
     Damaged { secret: String, cause: String },
     #[error(transparent)]
@@ -170,7 +170,7 @@ impl Authorities {
         if secret.type_.as_deref() != Some(TYPE) && read(&name, &secret).is_err() {
             tracing::warn!(
                 secret = name,
-                "a Secret has the name for a group's authorities and contains none; it is not deleted"
+                "not deleting Secret: it has the name of a group's CA Secret but contains no CAs"
             );
             return Ok(());
         }
@@ -298,7 +298,8 @@ fn read(name: &str, secret: &Secret) -> Result<GroupAuthorities, AuthorityError>
         cause,
     };
     let text = |entry: &str| {
-        secret_text(secret, entry).ok_or_else(|| damaged(format!("it has no `{entry}`")))
+        secret_text(secret, entry)
+            .ok_or_else(|| damaged(format!("key `{entry}` is missing or not UTF-8")))
     };
     let load = |certificate: &str, key: &str| {
         Authority::load(&text(certificate)?, &text(key)?)
@@ -345,17 +346,17 @@ mod tests {
 
     #[tokio::test]
     async fn members_are_certified_by_their_own_group_and_trust_the_one_that_has_the_key_servers() {
-        let secrets = ["host", "guest"].map(|group| make("wan", group).expect("authorities"));
+        let secrets = ["host", "guest"].map(|group| make("wan", group).expect("CA Secret"));
         let answer = move |uri: Uri| {
             let name = uri.path().rsplit('/').next();
             let mut secrets = secrets.iter();
             let found = secrets.find(|secret| secret.metadata.name.as_deref() == name);
-            let found = found.expect("a Secret with authorities").clone();
+            let found = found.expect("CA Secret exists").clone();
             async move { Json(found) }
         };
         let router: Router = Router::new().fallback(answer);
         let authorities = Authorities::new(Client::new(router, "default"), "getvpn-system");
-        let host = authorities.get("wan", "host").await.expect("authorities");
+        let host = authorities.get("wan", "host").await.expect("host CAs");
 
         let identity = "web-0.wan.member.getvpn";
         let key = KeyPair::generate().expect("key");

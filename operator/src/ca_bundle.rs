@@ -136,8 +136,8 @@ async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), E
     let parameters = PatchParams::apply(MANAGER).force();
     api.patch(name, &parameters, &Patch::Apply(&patch))
         .await
-        .doing(|| format!("fill in the authority of MutatingWebhookConfiguration {name}"))?;
-    tracing::info!(name, "the API server knows the webhook's authority");
+        .doing(|| format!("set caBundle of MutatingWebhookConfiguration {name}"))?;
+    tracing::info!(name, "updated the CA bundle of the webhook configuration");
     Ok(())
 }
 

@@ -59,7 +59,7 @@ pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
                 Err(error) => {
                     failed = true;
                     let request = request.name_any();
-                    tracing::warn!(request, %error, "a certificate request cannot be answered yet; retrying");
+                    tracing::warn!(request, %error, "cannot process certificate request; retrying");
                 }
             }
         }
@@ -194,7 +194,7 @@ async fn allowed(
     let answer = reviews
         .create(&PostParams::default(), &review)
         .await
-        .doing(|| "ask who may have a certificate".to_owned())?;
+        .doing(|| "create a SubjectAccessReview for a certificate request".to_owned())?;
     Ok(answer.status.is_some_and(|status| status.allowed))
 }
 
@@ -209,7 +209,7 @@ struct Reply<'a> {
 impl Reply<'_> {
     async fn issue(&self, identity: &str, issued: &MemberCertificate) -> Result<(), Error> {
         let message = format!(
-            "`{identity}` is certified until {}; renew it from {} on",
+            "`{identity}` is certified until {}; renew the certificate after {}",
             after(issued.valid_seconds),
             after(issued.renew_after_seconds)
         );
@@ -221,7 +221,7 @@ impl Reply<'_> {
         let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
         let (name, parameters) = (self.request.name_any(), PatchParams::default());
         let written = requests.patch_status(&name, &parameters, &patch).await;
-        written.doing(|| format!("answer certificate request {name}"))?;
+        written.doing(|| format!("update certificate request {name}"))?;
         self.tell(None, &message).await;
         Ok(())
     }
@@ -259,7 +259,7 @@ impl Reply<'_> {
         } else {
             requests.patch_approval(&name, &parameters, &patch).await
         };
-        written.doing(|| format!("answer certificate request {name}"))?;
+        written.doing(|| format!("update certificate request {name}"))?;
         Ok(())
     }
 

@@ -56,14 +56,14 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
         report("the enrolment endpoint answers", answers)?;
     }
     if failed > 0 {
-        bail!("{failed} parts of the installation do not work");
+        bail!("{failed} installation checks failed");
     }
     Ok(())
 }
 
 /// Retries `check` until it succeeds or `CHECK_TIMEOUT` expires.
 async fn again<F: Future<Output = anyhow::Result<()>>>(ask: impl Fn() -> F) -> anyhow::Result<()> {
-    let mut last = String::from("nothing was heard");
+    let mut last = String::from("timed out without a response");
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
         match tokio::time::timeout_at(deadline.into(), ask()).await {
@@ -99,10 +99,12 @@ impl Installation<'_> {
     async fn authority(&self) -> anyhow::Result<Vec<u8>> {
         let name = rbac::SERVING_SECRET;
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), self.namespace);
-        let secret = secrets
-            .get(name)
-            .await
-            .with_context(|| format!("Secret {}/{name}; does the operator run?", self.namespace))?;
+        let secret = secrets.get(name).await.with_context(|| {
+            format!(
+                "cannot read Secret {}/{name}; is the operator running?",
+                self.namespace
+            )
+        })?;
         let certificate = secret.data.unwrap_or_default().remove("ca.crt");
         let missing = || format!("Secret {}/{name} has no `ca.crt`", self.namespace);
         Ok(certificate.with_context(missing)?.0)
@@ -115,12 +117,12 @@ impl Installation<'_> {
             let found = api
                 .get(name)
                 .await
-                .with_context(|| format!("MutatingWebhookConfiguration {name}"))?;
+                .with_context(|| format!("cannot read MutatingWebhookConfiguration {name}"))?;
             for webhook in found.webhooks.unwrap_or_default() {
                 let bundle = webhook.client_config.ca_bundle;
                 if bundle.is_none_or(|bundle| bundle.0 != authority) {
                     bail!(
-                        "`caBundle` of {} in {name} is not the operator's authority; does the operator run?",
+                        "`caBundle` of {} in {name} does not match the operator's CA; is the operator running?",
                         webhook.name
                     );
                 }
@@ -142,7 +144,7 @@ impl Installation<'_> {
         TlsConnector::from(Arc::new(config))
             .connect(ServerName::try_from(host)?, stream)
             .await
-            .with_context(|| format!("{address} has no certificate of the operator's authority"))?;
+            .with_context(|| format!("TLS handshake with {address} failed; expected a certificate from the operator's CA"))?;
         Ok(())
     }
 }

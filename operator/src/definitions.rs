@@ -52,10 +52,10 @@ pub async fn known(client: &Client, namespace: &str) {
             // Custom RBAC roles may lack this permission. Skip the wait: pods are rejected only
             // briefly, and their creation is retried.
             Err(kube::Error::Api(status)) if status.code == 403 => {
-                tracing::debug!("no permission to read the definition of GroupMembers");
+                tracing::debug!("no permission to read the GroupMember CRD");
                 return;
             }
-            Err(error) => tracing::warn!(%error, "the definition of GroupMembers cannot be read"),
+            Err(error) => tracing::warn!(%error, "cannot read the GroupMember CRD"),
         }
         tokio::time::sleep(RETRY).await;
     }

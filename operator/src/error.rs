@@ -7,7 +7,7 @@ use operator_core::key_server::ownership::{self, Foreign};
 use crate::authority::AuthorityError;
 
 /// Prefix of the operation text in PVC expansion errors, used to recognize those errors.
-pub(crate) const GROW: &str = "let volume claim";
+pub(crate) const GROW: &str = "expand volume claim";
 
 /// An error from reconciling an object.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum Error {
     #[error("{what}: {source}")]
     KeyServer { what: String, source: ClientError },
     /// The operator's client credentials for the admin API could not be created.
-    #[error("the operator's own certificate for the key servers: {0}")]
+    #[error("cannot create the operator's client certificate for the key servers: {0}")]
     Credentials(String),
     /// A user-provided Secret is missing or invalid.
     #[error("{0}")]
@@ -40,7 +40,7 @@ pub enum Error {
     Stalled(String),
     /// The operator lacks permission to list objects in this namespace.
     #[error(
-        "objects of namespace `{0}` may not be listed, so nothing is done there; if it is still wanted, upgrade the chart with its roles"
+        "cannot reconcile namespace `{0}`: no permission to list its objects; if it should still be watched, upgrade the chart to create its roles"
     )]
     Forbidden(String),
     #[error("{0}")]

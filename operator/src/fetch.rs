@@ -77,7 +77,7 @@ impl Namespace {
             let mut objects = api
                 .list(&ListParams::default())
                 .await
-                .doing(|| format!("list the {} of {namespace}", K::plural(&())))?
+                .doing(|| format!("list {} in namespace {namespace}", K::plural(&())))?
                 .items;
             objects.retain(|object| object.meta().deletion_timestamp.is_none());
             Ok(objects.into_iter().map(Arc::new).collect())

@@ -117,7 +117,7 @@ impl Dialled {
                         tracing::debug!(
                             pod = pod.name,
                             error = runtime::causes(&error),
-                            "a key server does not answer"
+                            "key server status request failed"
                         );
                         None
                     }

@@ -111,7 +111,7 @@ impl KubernetesLease {
                 }
                 Ok(Err(error)) => tracing::warn!(%error, "cannot acquire the lease"),
                 Err(_) => {
-                    tracing::warn!("cannot acquire the lease: the API server does not answer");
+                    tracing::warn!("cannot acquire the lease: the API request timed out");
                 }
             }
         }
@@ -252,7 +252,7 @@ mod tests {
     async fn told(lease: &mut KubernetesLease) -> bool {
         timeout(Duration::from_secs(30), lease.changed())
             .await
-            .expect("told")
+            .expect("leadership changes within the timeout")
     }
 
     #[tokio::test]

@@ -32,34 +32,34 @@ runtime::messages! {
     CERTIFICATE_ISSUED {
         code: "CertificateIssued",
         severity: Info,
-        text: "a gateway or VM has a certificate",
-        advice: "`user` asked for it.",
+        text: "a certificate was issued to a gateway or VM",
+        advice: "`user` is the user who requested it.",
         cisco: "",
         kubernetes: "",
     }
     CERTIFICATE_REFUSED {
         code: "CertificateRefused",
         severity: Warning,
-        text: "a request for the certificate of a gateway or VM is refused",
-        advice: "`reason` and `note` say why, and so does the CertificateSigningRequest. See [a gateway or VM as a \
-                 member](../how-to/gateway.md).",
+        text: "a certificate request for a gateway or VM was rejected",
+        advice: "`reason` and `note` give the cause, as does the CertificateSigningRequest. See \
+                 [a gateway or VM as a member](../how-to/gateway.md).",
         cisco: "",
         kubernetes: "conditions of the CertificateSigningRequest",
     }
     GROUP_STALLED {
         code: "GroupStalled",
         severity: Warning,
-        text: "the operator cannot do what a group asks for, and trying again does not help",
-        advice: "The Event says what is in the way: a quota, a storage class whose volumes do not grow, or a Secret, for \
-                 example.",
+        text: "the operator cannot reconcile a group without manual intervention",
+        advice: "The Event gives the cause, such as a quota, a storage class without volume \
+                 expansion, or a Secret.",
         cisco: "",
         kubernetes: "condition `Stalled` of the group",
     }
     TRAFFIC_IN_CLEAR {
         code: "TrafficInClear",
         severity: Warning,
-        text: "pods are members, and no rule encrypts what they send",
-        advice: "The Event names them with their addresses. See [pods that no rule \
+        text: "no rule encrypts the traffic of some member pods",
+        advice: "The Event lists the pods and their addresses. See [pods that no rule \
                  encrypts](../how-to/troubleshoot.md#pods-that-no-rule-encrypts).",
         cisco: "",
         kubernetes: "condition `TrafficInClear` of the GroupMember",
@@ -68,14 +68,14 @@ runtime::messages! {
         code: "MigrationFailed",
         severity: Warning,
         text: "pods failed after they started to encrypt",
-        advice: "The Event names them. See [when a step fails](../how-to/migrate-from-clear.md#when-a-step-fails).",
+        advice: "The Event lists the pods. See [when a step fails](../how-to/migrate-from-clear.md#when-a-step-fails).",
         cisco: "",
         kubernetes: "conditions `Migrated` and `Stalled` of the GroupMember",
     }
     RESOURCE_REFUSED {
         code: "ResourceRefused",
         severity: Warning,
-        text: "a SecurityAssociation or GroupMember is refused",
+        text: "a SecurityAssociation or GroupMember was rejected",
         advice: "The Event names the field and what is wrong with it.",
         cisco: "",
         kubernetes: "condition `Accepted` of the SecurityAssociation, `Stalled` of the GroupMember",
@@ -83,7 +83,7 @@ runtime::messages! {
     POLICY_REJECTED {
         code: "PolicyRejected",
         severity: Warning,
-        text: "the policy of a group is refused; the previous one stays active",
+        text: "the policy of a group was rejected; the previous policy stays active",
         advice: "The Event names the field and what is wrong with it.",
         cisco: "`GDOI_ACL_NUM`, when there are more rules than a group can have",
         kubernetes: "condition `PolicyAccepted` of the group",
@@ -91,7 +91,7 @@ runtime::messages! {
     PRIMARY_ELECTED {
         code: "PrimaryElected",
         severity: Info,
-        text: "a group has its first primary key server",
+        text: "a group elected its first primary key server",
         advice: "",
         cisco: "`COOP_KS_ELECTION`, `COOP_KS_TRANS_TO_PRI`",
         kubernetes: "`status.keyServers.primary` of the group",
@@ -99,16 +99,16 @@ runtime::messages! {
     PRIMARY_MOVED {
         code: "PrimaryMoved",
         severity: Info,
-        text: "another key server is primary",
-        advice: "If it moves again and again, look at the network between the key servers and at the latency of their \
-                 volumes.",
+        text: "another key server became the primary",
+        advice: "If the primary changes repeatedly, check the network between the key servers and \
+                 the latency of their volumes.",
         cisco: "`cgmGdoiKeyServerRoleChange`, `COOP_KS_ELECTION`, `COOP_KS_TRANS_TO_PRI`",
         kubernetes: "`status.keyServers.primary` of the group",
     }
     QUORUM_LOST {
         code: "QuorumLost",
         severity: Warning,
-        text: "fewer than a majority of the key servers work together",
+        text: "the key servers lost their quorum",
         advice: "See [the key servers have no primary](../how-to/runbooks/no-primary.md).",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
@@ -116,7 +116,7 @@ runtime::messages! {
     QUORUM_RESTORED {
         code: "QuorumRestored",
         severity: Info,
-        text: "a majority of the key servers works together again",
+        text: "the key servers regained their quorum",
         advice: "",
         cisco: "",
         kubernetes: "condition `KeyServersAvailable` of the group",
@@ -124,7 +124,7 @@ runtime::messages! {
     RECONCILIATION_PAUSED {
         code: "ReconciliationPaused",
         severity: Info,
-        text: "the annotation of a group pauses its reconciliation",
+        text: "reconciliation of a group is paused by its annotation",
         advice: "",
         cisco: "",
         kubernetes: "condition `Paused` of the group",
@@ -132,7 +132,7 @@ runtime::messages! {
     RECONCILIATION_RESUMED {
         code: "ReconciliationResumed",
         severity: Info,
-        text: "reconciliation of a group resumes",
+        text: "reconciliation of a group has resumed",
         advice: "",
         cisco: "",
         kubernetes: "condition `Paused` of the group",
@@ -148,7 +148,7 @@ runtime::messages! {
     REKEY_OVERDUE {
         code: "RekeyOverdue",
         severity: Warning,
-        text: "the keys of a group were not changed in time",
+        text: "a group was not rekeyed in time",
         advice: "See [the next rekey is overdue](../how-to/runbooks/rekey-overdue.md).",
         cisco: "",
         kubernetes: "condition `KeysCurrent` of the group",
@@ -172,16 +172,16 @@ runtime::messages! {
     SIGNING_KEY_NOT_READY {
         code: "SigningKeyNotReady",
         severity: Warning,
-        text: "the key that should sign the rekeys of a group is not there, or not everywhere",
-        advice: "The Event says why: a Secret that is missing or wrong, or a key server that has the state of another \
-                 group.",
+        text: "the rekey signing key of a group is missing on some or all key servers",
+        advice: "The Event gives the cause: a missing or invalid Secret, or a key server that has \
+                 the state of another group.",
         cisco: "",
         kubernetes: "condition `SigningKeyReady` of the group",
     }
     SIGNING_KEY_ROTATED {
         code: "SigningKeyRotated",
         severity: Info,
-        text: "rekeys are signed by another key",
+        text: "the rekey signing key was rotated",
         advice: "",
         cisco: "",
         kubernetes: "`status.signingKey` of the group",
@@ -189,9 +189,9 @@ runtime::messages! {
     NOT_INJECTED {
         code: "NotInjected",
         severity: Warning,
-        text: "a pod gets no sidecar",
-        advice: "The Event says why: the pod uses its node's network, for example, or was there before its GroupMember. It takes \
-                 part in no group.",
+        text: "the sidecar was not injected into a pod",
+        advice: "The Event gives the cause: for example, the pod uses the host network or was \
+                 created before its GroupMember. The pod is not a member of any group.",
         cisco: "",
         kubernetes: "conditions `InjectionAllowed` and `Registered` of the GroupMember",
     }
@@ -199,32 +199,32 @@ runtime::messages! {
         code: "NotProtected",
         severity: Warning,
         text: "a namespace with the label `getvpn.dev/injection=protect` cannot be protected",
-        advice: "The Event names the missing prerequisite. New pods are refused until you provide it or remove the label.",
+        advice: "The Event names the missing prerequisite. New pods are rejected until you provide it or remove the label.",
         cisco: "",
         kubernetes: "",
     }
     POD_REFUSED {
         code: "PodRefused",
         severity: Warning,
-        text: "a pod is refused, because it cannot get the sidecar that it asks for",
-        advice: "The Event names the pod and why: a GroupMember or group that there is not, or GroupMembers that contradict each \
-                 other.",
+        text: "a pod was rejected because its sidecar cannot be injected",
+        advice: "The Event names the pod and the cause: a missing GroupMember or group, or \
+                 conflicting GroupMembers.",
         cisco: "`cgmGdoiGmIncompleteCfg`, `GM_INCOMPLETE_CFG`",
         kubernetes: "",
     }
     NOT_ENROLLED {
         code: "NotEnrolled",
         severity: Warning,
-        text: "a pod gets no certificates and no configuration",
-        advice: "The Event says why. The member asks again until it gets them.",
+        text: "a pod cannot enrol and has received no certificates or configuration",
+        advice: "The Event gives the cause. The member retries until it succeeds.",
         cisco: "`cgmGdoiGmIncompleteCfg`, `GM_INCOMPLETE_CFG`",
         kubernetes: "condition `Registered` of the GroupMember",
     }
     NOT_REGISTERED {
         code: "NotRegistered",
         severity: Warning,
-        text: "the member of a pod has no keys of a group yet",
-        advice: "The Event says why. See [members are not registered](../how-to/runbooks/members-unregistered.md).",
+        text: "the member of a pod has no keys for a group yet",
+        advice: "The Event gives the cause. See [members are not registered](../how-to/runbooks/members-unregistered.md).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }

@@ -111,32 +111,32 @@ impl Metrics {
         metrics.begin_with_zeros();
         registry.register(
             "injections",
-            "Pods that the admission webhook judged, by decision",
+            "Pods reviewed by the admission webhook, by decision",
             metrics.injections.clone(),
         );
         registry.register(
             "injection_seconds",
-            "Time of the admission webhook for one pod",
+            "Time that the admission webhook takes to review one pod",
             metrics.injection_seconds.clone(),
         );
         registry.register(
             "enrolments",
-            "Requests of members for enrolment and certificates, by request and outcome",
+            "Enrolment and certificate requests from members, by request and outcome",
             metrics.enrolments.clone(),
         );
         registry.register(
             "leader",
-            "1 while this replica acts",
+            "1 while this replica is the leader",
             metrics.leader.clone(),
         );
         registry.register(
             "reconciles",
-            "Objects worked on, by kind and outcome",
+            "Reconciles, by kind and outcome",
             metrics.reconciles.clone(),
         );
         registry.register(
             "reconcile_seconds",
-            "Time of work on one object",
+            "Duration of one reconcile",
             metrics.reconcile_seconds.clone(),
         );
         registry.register(
@@ -146,7 +146,7 @@ impl Metrics {
         );
         registry.register(
             "status_writes",
-            "Status written",
+            "Status updates written to the API server",
             metrics.status_writes.clone(),
         );
         registry.register(
@@ -156,12 +156,12 @@ impl Metrics {
         );
         registry.register(
             "policies_programmed",
-            "Policies given to key servers",
+            "Policies pushed to key servers",
             metrics.policies.clone(),
         );
         registry.register(
             "rollout_steps",
-            "Steps taken with key servers",
+            "Key server rollout steps executed",
             metrics.steps.clone(),
         );
         registry.register(
@@ -169,7 +169,11 @@ impl Metrics {
             "Unencrypted flows of the last five minutes in the status of GroupMembers, by direction and reason",
             metrics.unencrypted_flows.clone(),
         );
-        registry.register("build", "What runs", Info::new(runtime::version::labels()));
+        registry.register(
+            "build",
+            "Build information of the running binary",
+            Info::new(runtime::version::labels()),
+        );
         registry.register_collector(Box::new(Counts(messages::ALL)));
         more(&mut registry);
         (metrics, Arc::new(registry))

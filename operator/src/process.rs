@@ -59,7 +59,10 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
     let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
     let health = Health::new();
-    health.block("watches", "not everything was listed yet");
+    health.block(
+        "watches",
+        "waiting for the initial list of all watched resources",
+    );
     let client = client(&arguments).await?;
     tracing::info!(
         version = runtime::version::number(),
@@ -86,7 +89,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     });
     health.block(
         "definitions",
-        "the API server does not judge pods by GroupMembers yet: at most half a minute after their definition it does",
+        "waiting for the API server's admission plugins to discover the GroupMember CRD (up to 30 s)",
     );
     let client = context.client.clone();
     let namespace = context.arguments.namespace.clone();
@@ -95,7 +98,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     });
     health.block(
         "endpoints",
-        "the webhook and the enrolment endpoint do not listen yet",
+        "the webhook and the enrolment endpoint are not listening yet",
     );
     let serving = tokio::select! {
         serving = serving::start(&context.client, &context.arguments, &mut tasks) => serving,
@@ -117,7 +120,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     trigger.fire();
     if !acting.is_finished() && tokio::time::timeout(ENDING, &mut acting).await.is_err() {
         tracing::warn!(
-            "this replica did not stop in time; another one takes over when the lease expires"
+            "this replica did not stop in time; another replica will take over when the lease expires"
         );
         acting.abort();
     }
@@ -128,7 +131,9 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 /// Builds the error for a background task that exited unexpectedly.
 fn too_early(task: &str, ended: Result<(), JoinError>) -> anyhow::Error {
-    ended.map_or_else(Into::into, |()| anyhow::anyhow!("{task} ended"))
+    ended.map_or_else(Into::into, |()| {
+        anyhow::anyhow!("{task} task exited unexpectedly")
+    })
 }
 
 /// Removes the readiness blocker `name` when `done` completes. The task then stays pending, because
@@ -272,14 +277,14 @@ async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
         }
         None => Config::infer()
             .await
-            .context("no cluster: give --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
+            .context("no cluster configuration found: pass --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
     };
     // The user agent is also the field manager for writes other than server-side apply, such as
     // finalizer updates.
     let name = format!("getvpn-operator/{}", runtime::version::number());
     let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));
-    patient(config, Patience::default()).context("cannot make a client for the API server")
+    patient(config, Patience::default()).context("cannot create a client for the API server")
 }
 
 /// Creates a Kubernetes client with a response timeout.
@@ -319,16 +324,22 @@ mod tests {
             stream
         };
         let (watch, mut stream) = tokio::join!(objects.watch(&parameters, "0"), begun);
-        let mut watch = std::pin::pin!(watch.expect("begun"));
+        let mut watch = std::pin::pin!(watch.expect("the watch starts"));
 
         // The kernel accepts this connection, but the server never reads the request.
-        let silent = objects.get("settings").await.expect_err("no answer");
-        assert!(silent.to_string().contains("was silent"), "{silent}");
+        let silent = objects
+            .get("settings")
+            .await
+            .expect_err("the request times out");
+        assert!(
+            silent.to_string().contains("did not respond within"),
+            "{silent}"
+        );
 
         let event = br#"{"type":"ADDED","object":{"metadata":{"name":"settings"}}}"#;
         stream.write_all(event).await.expect("written");
         stream.write_all(b"\n").await.expect("written");
-        let event = watch.next().await.expect("it goes on");
+        let event = watch.next().await.expect("the watch is still open");
         assert!(matches!(event, Ok(WatchEvent::Added(_))), "{event:?}");
     }
 }

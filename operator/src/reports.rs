@@ -125,7 +125,7 @@ mod tests {
         for minute in 0..=20 {
             hear("stays", 60 * minute);
         }
-        let latest = reports.latest.read().expect("no panic");
+        let latest = reports.latest.read().expect("lock is not poisoned");
         assert_eq!(latest.reports.keys().collect::<Vec<_>>(), [&pod("stays")]);
     }
 }

@@ -186,9 +186,11 @@ impl Secrets {
                     key,
                 });
             }
-            return Err(issue_error(IssueError::Request("it has no key".to_owned())));
+            return Err(issue_error(IssueError::Request(
+                "the Secret has no private key".to_owned(),
+            )));
         };
-        tracing::info!(secret, ?due, "a certificate is issued");
+        tracing::info!(secret, ?due, "issuing certificate");
         self.metrics.certificates.inc();
         let subject = Subject {
             common_name: wanted.common_name.clone(),
@@ -226,7 +228,7 @@ impl Secrets {
             };
             if found.is_some_and(holds_state) {
                 return Err(Error::Irreplaceable(format!(
-                    "Secret `{name}` with the key that seals the volumes is gone, and volume `{claim}` is there: restore the Secret, or delete the volumes of all key servers to start over"
+                    "Secret `{name}` with the volume sealing key is missing, but volume `{claim}` still exists: restore the Secret, or delete the volumes of all key servers to start over"
                 )));
             }
         }
@@ -266,7 +268,7 @@ impl Secrets {
                     namespace,
                     secret = name,
                     error = %status,
-                    "cannot change the owner of the key that seals the volumes; it may be deleted before them or stay after them"
+                    "cannot change the owner of the sealing key Secret; it may be deleted before the volumes or outlive them"
                 );
                 Ok(())
             }
@@ -284,7 +286,7 @@ impl Secrets {
     ) -> Result<Zeroizing<String>, Error> {
         let secret = self.read(namespace, name).await?.ok_or_else(|| {
             Error::UserSecret(format!(
-                "there is no Secret `{name}`; make one with the key of the group's pods under `key`"
+                "Secret `{name}` does not exist; create it with the pre-shared key for the group's pods under `key`"
             ))
         })?;
         let entries: BTreeMap<String, Vec<u8>> = secret

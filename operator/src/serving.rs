@@ -164,7 +164,9 @@ fn for_clients_of(
 
 fn fingerprint(certificate: &str) -> anyhow::Result<String> {
     let found = pem::certificates(certificate.as_bytes(), "tls.crt")?;
-    let first = found.first().context("no certificate")?;
+    let first = found
+        .first()
+        .context("the CA bundle contains no certificate")?;
     Ok(runtime::tls::fingerprint(first))
 }
 

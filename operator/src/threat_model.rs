@@ -19,7 +19,7 @@ pub(crate) fn table(heading: &str) -> Vec<(String, Vec<bool>)> {
         let told = cells.map(|cell| match cell {
             "yes" => true,
             "no" => false,
-            _ => panic!("`{line}` says neither yes nor no"),
+            _ => panic!("expected `yes` or `no` in row `{line}`"),
         });
         (who, told.collect())
     };

@@ -144,7 +144,7 @@ mod tests {
         let unmarked = Unmarked::default();
         let ask = || unmarked.within(&client, "wan", false);
         for answer in join_all((0..1_000).map(|_| ask())).await {
-            let answer = answer.expect("an answer");
+            let answer = answer.expect("a pod list");
             assert_eq!(answer.alive[0].name.as_deref(), Some("!getvpn.dev/role"));
             let annotations = answer.ended[0].annotations.as_ref();
             assert_eq!(annotations.map(BTreeMap::len), Some(1));
@@ -153,7 +153,7 @@ mod tests {
         unmarked
             .within(&client, "lan", false)
             .await
-            .expect("another one");
+            .expect("a pod list for the second namespace");
         assert_eq!(questions.load(Ordering::Relaxed), 4);
     }
 }

@@ -119,7 +119,11 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     let refused = matches!(decision, Decision::Refuse(_));
     drop((review, decision, all));
     let unavailable = |error: String| {
-        tracing::warn!(namespace, error, "cannot decide about a pod");
+        tracing::warn!(
+            namespace,
+            error,
+            "cannot decide on sidecar injection: listing the namespace's resources failed"
+        );
         StatusCode::SERVICE_UNAVAILABLE
     };
     // Most pods are not members, and a full list for each would be slow in large namespaces.
@@ -148,7 +152,7 @@ impl Webhook {
     ) -> Result<(Value, Decision, Arc<Judged>), StatusCode> {
         let _place = self.places.acquire().await;
         let review = review::read(octets).map_err(|error| {
-            tracing::debug!(%error, "the request is no AdmissionReview");
+            tracing::debug!(%error, "the request is not a valid AdmissionReview");
             StatusCode::BAD_REQUEST
         })?;
         let namespace = namespace_of(&review);

@@ -27,7 +27,7 @@ impl Default for Patience {
 
 /// The error returned when the API server does not respond within the timeout.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the API server was silent for {0:?}")]
+#[error("the API server did not respond within {0:?}")]
 struct Silent(Duration);
 
 impl<S> Layer<S> for Patience {

@@ -72,7 +72,7 @@ pub fn certificates(octets: &[u8], file: &str) -> Result<Vec<CertificateDer<'sta
         };
         let Block { label, line, .. } = block;
         return Err(PemError(format!(
-            "line {line} begins a {label}; take its certificates out with `{command}`"
+            "unsupported {label} block at line {line}; extract its certificates with `{command}`"
         )));
     }
     if found.is_empty() {
@@ -104,8 +104,8 @@ pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, 
     let key = key.ok_or_else(|| missing("private key", &blocks))?;
     if key.encrypted || key.label == "ENCRYPTED PRIVATE KEY" {
         return Err(PemError(format!(
-            "the key is encrypted, and nobody is asked for its passphrase here; write it without one with \
-             `(umask 077; openssl pkey -in {file} -out {file}.pem)`"
+            "the key is encrypted, and passphrases are not supported; decrypt it with `(umask \
+             077; openssl pkey -in {file} -out {file}.pem)`"
         )));
     }
     let der = key.der()?;
@@ -114,7 +114,7 @@ pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, 
         .and_then(|kind| PrivateKeyDer::from_pem(kind, der.to_vec()))
         .ok_or_else(|| {
             PemError(format!(
-                "a {} cannot be used; write it as PKCS#8",
+                "unsupported key format {}; convert the key to PKCS#8",
                 key.label
             ))
         })
@@ -122,8 +122,10 @@ pub fn private_key(octets: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, 
 
 fn missing(what: &str, blocks: &[Block<'_>]) -> PemError {
     PemError(match blocks.first() {
-        Some(Block { label, .. }) => format!("holds no PEM {what}, but a {label}"),
-        None => format!("holds no PEM {what}"),
+        Some(Block { label, .. }) => {
+            format!("contains no PEM {what}; found a {label} block instead")
+        }
+        None => format!("contains no PEM {what}"),
     })
 }
 

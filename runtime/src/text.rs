@@ -10,15 +10,15 @@ use zeroize::Zeroizing;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The input is neither UTF-8 nor UTF-16.
-    #[error("it is not text, or text in UTF-32; save it as UTF-8")]
+    #[error("the file is binary or encoded in UTF-32; save it as UTF-8")]
     Binary,
     /// The input is UTF-16 with an odd length or an unpaired surrogate.
-    #[error("it is damaged: half a character of its UTF-16 is missing; save it again, as UTF-8")]
+    #[error("the file has an incomplete UTF-16 character; save it again as UTF-8")]
     HalfCharacter,
     /// The input has an ambiguous character in a legacy 8-bit encoding outside a comment.
     #[error(
-        "line {line} has a letter in an old encoding such as Latin-1, which may stand for several; save the file as UTF-8, \
-         for example with `iconv -f LATIN1 -t UTF-8`"
+        "line {line} has an ambiguous character in a legacy encoding such as Latin-1; save the \
+         file as UTF-8, for example with `iconv -f LATIN1 -t UTF-8`"
     )]
     OldEncoding {
         /// The 1-based line number.

@@ -127,8 +127,8 @@ pub fn doubt(files: &TlsFiles, host: &str) -> Result<Option<String>, TlsError> {
             Err(file_error(&files.certificate, refused))
         }
         CertificateError::UnknownIssuer => Ok(Some(format!(
-            "{} does not lead to an authority in {}; where an intermediate authority issued it, add that authority's \
-             certificate behind it",
+            "{} does not chain to a CA in {}; if an intermediate CA issued it, append that CA's \
+             certificate to the file",
             files.certificate.display(),
             files.trust.display()
         ))),
@@ -192,7 +192,7 @@ fn credentials_error(files: &TlsFiles, error: Error) -> TlsError {
         key: files.key.clone(),
         cause: match error {
             Error::InconsistentKeys(_) => {
-                "the key is not that of the first certificate; put its certificate first, or replace both files"
+                "the key does not match the first certificate; put the matching certificate first, or replace both files"
                     .to_owned()
             }
             error => error.to_string(),
@@ -245,7 +245,7 @@ mod tests {
         let error = trust(&path).expect_err("no certificate inside");
         assert_eq!(
             error.to_string(),
-            format!("{}: holds no PEM certificate", path.display())
+            format!("{}: contains no PEM certificate", path.display())
         );
     }
 }

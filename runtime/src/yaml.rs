@@ -83,7 +83,7 @@ mod tests {
     }
 
     fn said(text: &str) -> String {
-        let error = parse::<Host>(text).expect_err("it is wrong");
+        let error = parse::<Host>(text).expect_err("the document is invalid");
         error.to_string()
     }
 

@@ -22,7 +22,7 @@ pub enum LabError {
     Name(#[from] InvalidLabName),
     /// A lab of this name exists already.
     #[error(
-        "lab `{name}` is already up (or a crash left parts of it): end it with `kubectl getvpn lab down --name {name}`"
+        "lab `{name}` is already up (or a crash left parts of it behind): remove it with `kubectl getvpn lab down --name {name}`"
     )]
     AlreadyUp { name: String },
     /// No lab of this name exists.
@@ -55,7 +55,7 @@ pub enum LabError {
         source: std::io::Error,
     },
     /// A lab process exited unexpectedly.
-    #[error("{node} ended while {waiting_for}; the end of {log}:\n{tail}", log = log.display())]
+    #[error("{node} exited while {waiting_for}; last lines of {log}:\n{tail}", log = log.display())]
     ProcessEnded {
         node: String,
         waiting_for: String,
@@ -81,7 +81,7 @@ pub enum LabError {
     #[error("member {node}: {message}")]
     Control { node: String, message: String },
     /// Certificates or keys could not be generated.
-    #[error("cannot make {what}: {message}")]
+    #[error("cannot create {what}: {message}")]
     Provision { what: String, message: String },
     /// Standard output could not be written to.
     #[error("cannot write to standard output: {0}")]

@@ -114,7 +114,7 @@ pub fn read_octets(from: impl Read) -> std::io::Result<Vec<u8>> {
     let mut octets = Vec::new();
     from.take(MOST_OCTETS + 1).read_to_end(&mut octets)?;
     if octets.len() as u64 > MOST_OCTETS {
-        let message = format!("it has more than {} MiB; split it", MOST_OCTETS >> 20);
+        let message = format!("file is larger than {} MiB; split it", MOST_OCTETS >> 20);
         return Err(std::io::Error::new(ErrorKind::FileTooLarge, message));
     }
     Ok(octets)
@@ -196,7 +196,7 @@ mod tests {
         file("a.yaml", OTHERS);
         file("b.yaml", &format!("# Ours.\n{OTHERS}---\n{GROUP}"));
         file("notes.txt", "not YAML: [");
-        let found = read(&[home.path().to_owned()]).expect("a folder");
+        let found = read(&[home.path().to_owned()]).expect("the directory should load");
         assert_eq!(found.manifests.groups.len(), 1);
         assert_eq!(
             found.others,
@@ -210,23 +210,23 @@ mod tests {
 
         let wrong = format!("{OTHERS}---\n{}", GROUP.replace("groupID: 7", "groupId: 7"));
         let error = read(&[file("wrong.yaml", &wrong)])
-            .expect_err("a mistake")
+            .expect_err("an unknown field")
             .to_string();
         assert!(error.contains("wrong.yaml:13"), "{error}");
         let misspelt = GROUP.replace("getvpn.dev", "getvpn.dve");
         let error = read(&[file("misspelt.yaml", &misspelt)])
-            .expect_err("a mistake")
+            .expect_err("an unknown API version")
             .to_string();
         assert!(error.contains("getvpn.dve"), "{error}");
         let long = "# \n".repeat(6 << 20);
-        let error = read(&[file("long.yaml", &long)]).expect_err("a refusal");
+        let error = read(&[file("long.yaml", &long)]).expect_err("an oversized file");
         let error = error.to_string();
         assert!(
-            error.ends_with("long.yaml: it has more than 16 MiB; split it"),
+            error.ends_with("long.yaml: file is larger than 16 MiB; split it"),
             "{error}"
         );
         let twice = [file("one.yaml", GROUP), file("two.yaml", GROUP)];
-        let error = read(&twice).expect_err("a mistake").to_string();
+        let error = read(&twice).expect_err("a duplicate object").to_string();
         assert_eq!(error, "GetVpnGroup `wan` is in two files");
     }
 }

@@ -72,7 +72,9 @@ impl Resources {
         let mut notes = self.warnings.clone();
         if !self.others.is_empty() {
             let others = self.others.join(", ");
-            notes.push(format!("passed over, as only a cluster needs it: {others}"));
+            notes.push(format!(
+                "skipped objects that only a cluster needs: {others}"
+            ));
         }
         notes
     }
@@ -90,7 +92,7 @@ impl Resources {
             .filter(|it| it.metadata.name.as_deref() == Some(name));
         if groups.any(|group| group.spec.external_key_servers.is_some()) {
             return Err(LabError::Usage(format!(
-                "GetVpnGroup `{name}` has `externalKeyServers`, which decide its rules; leave it out here"
+                "GetVpnGroup `{name}` has `externalKeyServers`, which define its policy; remove this group from the input"
             )));
         }
         let judgement = self.judge();

@@ -80,7 +80,8 @@ pub(super) fn sites(
         for item in front.annotation.split(',').map(str::trim) {
             let (name, network) = match item.split_once('=') {
                 Some((name, network)) => {
-                    let problem = "has no network; write for example `paris=10.101.0.0/24`";
+                    let problem =
+                        "has an invalid network; expected a value such as `paris=10.101.0.0/24`";
                     let network: IpNet =
                         network.trim().parse().map_err(|_| wrong(item, problem))?;
                     (name.trim(), Some(network.trunc()))
@@ -99,7 +100,7 @@ pub(super) fn sites(
                             "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
                         ),
                         (None, None) => Err(
-                            "is no node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
+                            "is not a node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
                         ),
                     };
                     sites.push(site.map_err(|problem| wrong(item, problem))?);
@@ -168,12 +169,12 @@ impl Site {
 
     fn set_network(&mut self, network: IpNet) -> Result<(), &'static str> {
         const TOO_SMALL: &str =
-            "is too small: an IPv4 network has at most 27 bits, an IPv6 network 120";
+            "is too small: the prefix length must be at most 27 for IPv4 and 120 for IPv6";
         match network {
             IpNet::V4(network) if (1..=LONGEST_PREFIXES.0).contains(&network.prefix_len()) => {
                 let known = self.networks.0;
                 if known.prefix_len() != 0 && known != network {
-                    return Err("has another IPv4 network elsewhere");
+                    return Err("conflicts with another IPv4 network for the same site");
                 }
                 self.networks.0 = network;
             }
@@ -239,7 +240,10 @@ fn check(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError
         .collect();
     for site in sites {
         if behind(sites, &site.name).contains(site.name.as_str()) {
-            return usage(format!("`{}` lies behind itself", site.name));
+            return usage(format!(
+                "`{}` is behind itself; its gateways form a cycle",
+                site.name
+            ));
         }
         if !site.has_host {
             continue;

@@ -1,4 +1,4 @@
-//! The processors that we build for, in the words of each tool.
+//! Supported CPU architectures and their names in each build tool.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use processes::{find, run};
 
-/// An architecture, by the name that images and Debian give it.
+/// A CPU architecture, named as in OCI images and Debian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Architecture {
     /// x86-64
@@ -16,16 +16,16 @@ pub(crate) enum Architecture {
 }
 
 impl Architecture {
-    /// That of this machine.
+    /// Returns the host's architecture.
     pub(crate) fn own() -> Result<Self> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Self::Amd64),
             "aarch64" => Ok(Self::Arm64),
-            other => bail!("there are no programs and images for {other}"),
+            other => bail!("cannot build binaries or images for unsupported architecture {other}"),
         }
     }
 
-    /// In images, Debian packages and names of files.
+    /// Returns the name used in images, Debian packages and file names.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
@@ -33,7 +33,7 @@ impl Architecture {
         }
     }
 
-    /// In paths of libraries and names of compilers.
+    /// Returns the GNU triplet used in library paths and compiler names.
     pub(crate) fn triplet(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64-linux-gnu",
@@ -48,12 +48,13 @@ impl Architecture {
         }
     }
 
-    /// The C compiler that builds and links for it on a machine of another architecture.
+    /// Returns the name of the C cross-compiler and linker for this architecture.
     pub(crate) fn compiler(self) -> String {
         format!("{}-gcc", self.triplet())
     }
 
-    /// What this machine lacks to build for it, with the remedy; nothing when it can.
+    /// Lists the tools that the host lacks to build for this architecture, each with its install
+    /// command.
     pub(crate) fn missing(self) -> Result<Vec<String>> {
         let mut missing = Vec::new();
         if self == Self::own()? {
@@ -71,12 +72,12 @@ impl Architecture {
     }
 }
 
-/// Says so, with the remedy, if the toolchain has no standard library for a target.
+/// Returns an installation hint if the Rust standard library for `target` is missing.
 pub(crate) fn lacks_library(target: &str) -> Result<Option<String>> {
     let mut rustc = Command::new("rustc");
     rustc.args(["--print", "target-libdir", "--target", target]);
     let libraries = run(rustc.current_dir(crate::root()))
-        .context("rustc does not say where its libraries are")?;
+        .context("cannot get the target library directory from rustc")?;
     let is_there = PathBuf::from(libraries.trim()).is_dir();
     Ok((!is_there).then(|| format!("Rust's standard library: `rustup target add {target}`")))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: how fast the data path is on this machine, alone or next to other VPNs.
+//! `cargo xtask bench`: benchmarks the data path on this host, optionally against other VPNs.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -10,34 +10,34 @@ use crate::{programs, root, target_directory, workspace};
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Measure every other VPN too, in turn with our own; installs those that are missing
+    /// Also benchmark all other supported VPNs, alternating with getvpn; installs any that are
+    /// missing
     #[arg(long)]
     peers: bool,
-    /// Measure this other VPN too: wireguard-go, boringtun, gotatun, nebula, openvpn or strongswan;
+    /// Also benchmark this VPN: wireguard-go, boringtun, gotatun, nebula, openvpn or strongswan;
     /// may be repeated
     #[arg(long = "peer", value_name = "NAME", conflicts_with = "peers")]
     chosen: Vec<String>,
-    /// Rounds; each one measures every data path once [default: 3, with --quick 1]
+    /// Number of rounds; each round measures every data path once [default: 3, with --quick 1]
     #[arg(long)]
     rounds: Option<u32>,
-    /// One round of short samples, in half a minute: shows that everything works; its figures are
-    /// not kept
+    /// Run one short round (about 30 s) as a smoke test; the published results are not updated
     #[arg(long)]
     quick: bool,
 }
 
-/// Programs that the benchmark calls and that are not ours.
+/// Third-party tools that the benchmark runs.
 const PROGRAMS: &[&str] = &["ip", "nft", "ping", "iperf3", "openssl", "curl"];
 
-/// Builds release programs and becomes `getvpn-bench`, so that Ctrl-C reaches it alone and it can
-/// clean up.
+/// Builds the release binaries and execs `getvpn-bench`, so that it receives Ctrl-C directly and
+/// can clean up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if !programs::is_root() {
-        bail!("the benchmark makes network namespaces: run it as root");
+        bail!("the benchmark creates network namespaces: run it as root");
     }
     programs::require(PROGRAMS, "xtask/setup --tests")?;
     let directory = workspace::build_for_use("release")?;
-    // A quick look never takes the place of figures that count.
+    // A quick run must not overwrite the published results.
     let output = if arguments.quick {
         target_directory().join("benchmarks")
     } else {

@@ -1,5 +1,5 @@
-//! What our programs are made of: the crates that are compiled into them, by `cargo metadata`,
-//! their licences, and a bill of materials in CycloneDX.
+//! Generates licence notices and a CycloneDX SBOM from the dependencies that `cargo metadata`
+//! reports for the shipped binaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,15 +12,15 @@ use crate::architecture::Architecture;
 use crate::debian;
 use crate::root;
 
-/// The programs that people get.
+/// Binaries included in a release.
 pub(crate) const PROGRAMS: [&str; 4] = ["gm-sidecar", "kubectl-getvpn", "keyserver", "operator"];
 
-/// Crates, and what each of them needs.
+/// A set of crates with the direct dependencies of each.
 pub(crate) struct Crates(BTreeMap<PackageId, (Package, BTreeSet<PackageId>)>);
 
 impl Crates {
-    /// What the programs are made of on these architectures. What only their build or tests need is
-    /// not in them.
+    /// Collects the crates linked into the shipped binaries on `architectures`, excluding build and
+    /// dev dependencies.
     pub(crate) fn of_programs(architectures: &[Architecture]) -> Result<Self> {
         let mut crates = Self(BTreeMap::new());
         for architecture in architectures {
@@ -29,7 +29,7 @@ impl Crates {
         Ok(crates)
     }
 
-    /// Adds what these programs are made of on another target.
+    /// Adds the crates linked into `binaries` on `target`.
     pub(crate) fn add(&mut self, target: &str, programs: &[&str]) -> Result<()> {
         let metadata = MetadataCommand::new()
             .current_dir(root())
@@ -39,9 +39,12 @@ impl Crates {
         self.follow(&metadata, programs)
     }
 
-    /// Adds what the programs need, directly or by way of others.
+    /// Adds `binaries` and their transitive dependencies.
     fn follow(&mut self, metadata: &Metadata, programs: &[&str]) -> Result<()> {
-        let graph = metadata.resolve.as_ref().context("a dependency graph")?;
+        let graph = metadata
+            .resolve
+            .as_ref()
+            .context("cargo metadata returned no dependency graph")?;
         let ours = metadata.workspace_packages().into_iter();
         let mut next: Vec<&PackageId> = ours
             .filter(|package| programs.contains(&package.name.as_str()))
@@ -61,7 +64,7 @@ impl Crates {
         Ok(())
     }
 
-    /// All of them, by name.
+    /// Iterates over all crates, sorted by name and version.
     fn iter(&self) -> impl Iterator<Item = &Package> {
         let mut sorted: Vec<&Package> = self.0.values().map(|(package, _)| package).collect();
         sorted.sort_by(|a, b| (&a.name, &a.version).cmp(&(&b.name, &b.version)));
@@ -72,8 +75,8 @@ impl Crates {
         self.iter().filter(|package| package.source.is_some())
     }
 
-    /// Copyright notices and licence texts of the crates of others; each text once, after the names
-    /// of all that have it.
+    /// Returns the copyright notices and licence texts of third-party crates. Each distinct text
+    /// appears once, after the names of the crates that use it.
     pub(crate) fn notices(&self) -> Result<String> {
         let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         let mut list = String::new();
@@ -82,7 +85,7 @@ impl Crates {
             let found = licence_files(package)?;
             let without = if found.is_empty() {
                 let authors = package.authors.join(", ");
-                format!("; by {authors}; it comes without a text")
+                format!("; by {authors}; the crate includes no licence text")
             } else {
                 String::new()
             };
@@ -92,7 +95,7 @@ impl Crates {
             }
         }
         let mut whole = format!(
-            "getvpn is under the licence in the file LICENSE. Its programs contain these works of others:\n\n{list}"
+            "getvpn is under the licence in the file LICENSE. Its binaries include the following third-party software:\n\n{list}"
         );
         for (text, names) in texts {
             let names = Vec::from_iter(names).join(", ");
@@ -102,7 +105,7 @@ impl Crates {
         Ok(whole)
     }
 
-    /// The bill of materials: CycloneDX 1.5, the same for the same build.
+    /// Returns a reproducible SBOM in CycloneDX 1.5 format.
     pub(crate) fn bill(
         &self,
         packages: &[(Architecture, BTreeSet<debian::Package>)],
@@ -133,7 +136,7 @@ impl Crates {
         }
         for (architecture, packages) in packages {
             for package in packages {
-                // `+`, `:` and `~` have a meaning in such a name, or may have.
+                // Percent-encode `+` and `:`, which are reserved in a package URL.
                 let version = package.version.replace('+', "%2B").replace(':', "%3A");
                 let name = format!(
                     "pkg:deb/debian/{}@{version}?arch={}",
@@ -166,7 +169,7 @@ impl Crates {
     }
 }
 
-/// Dependencies that end up in the built crate: not those of its build or its tests.
+/// Returns a crate's normal dependencies, excluding build and dev dependencies.
 pub(crate) fn built_in(node: &Node) -> impl Iterator<Item = &PackageId> {
     let normal = node.deps.iter().filter(|dependency| {
         let mut kinds = dependency.dep_kinds.iter();
@@ -176,23 +179,26 @@ pub(crate) fn built_in(node: &Node) -> impl Iterator<Item = &PackageId> {
 }
 
 fn reference(package: &Package) -> String {
-    // A version may have a `+` and what follows it.
+    // Percent-encode the `+` that precedes SemVer build metadata.
     let version = package.version.to_string().replace('+', "%2B");
     format!("pkg:cargo/{}@{version}", package.name)
 }
 
-/// The licence as an SPDX expression; older crates write `/` for `OR`.
+/// Returns the crate's licence as an SPDX expression, converting the legacy `/` separator to `OR`.
 fn licence(package: &Package) -> Result<String> {
     let Some(licence) = &package.license else {
-        bail!("the crate {} names no licence", package.name);
+        bail!("the crate {} declares no licence", package.name);
     };
     let choices: Vec<&str> = licence.split('/').map(str::trim).collect();
     Ok(choices.join(" OR "))
 }
 
-/// Texts of the files that hold licences and notices of a crate.
+/// Reads a crate's licence and notice files.
 fn licence_files(package: &Package) -> Result<Vec<String>> {
-    let directory = package.manifest_path.parent().context("a directory")?;
+    let directory = package
+        .manifest_path
+        .parent()
+        .context("the manifest path has no parent directory")?;
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.to_string())? {
         let entry = entry?;
@@ -246,7 +252,7 @@ mod self_tests {
         assert!(count > 200, "{said}");
         assert!(
             !bill.contains("pkg:cargo/proptest@"),
-            "what tests need is not in programs"
+            "dev dependencies must not be in the SBOM"
         );
     }
 
@@ -262,7 +268,7 @@ mod self_tests {
         assert!(notices.contains("Permission is hereby granted"));
         assert!(
             !notices.contains("\n  gikev2 "),
-            "ours are no works of others"
+            "workspace crates must not be listed as third-party"
         );
     }
 }

@@ -840,7 +840,7 @@ spec:
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn')
       || object.spec.initContainers[0].name == 'getvpn'
-    message: "the sidecar `getvpn` must be the first of `initContainers`, or what comes before it would run unprotected"
+    message: "the sidecar `getvpn` must be the first of `initContainers`, or earlier containers would run unprotected"
     reason: Forbidden
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn'

@@ -341,7 +341,8 @@ impl Client {
             status: 409,
             body: ErrorBody {
                 code: ErrorCode::NotPrimary,
-                message: "the key servers do not agree on who is primary; try again".to_owned(),
+                message: "the key servers disagree on which one is the primary; try again"
+                    .to_owned(),
                 primary: None,
             },
         })
@@ -411,7 +412,7 @@ impl Client {
         let (status, body) = tokio::select! {
             biased;
             result = answer => result?,
-            () = driver => return Err(http("connection closed before the answer".into())),
+            () = driver => return Err(http("connection closed before a response was received".into())),
         };
         read_answer(address, status, &body)
     }

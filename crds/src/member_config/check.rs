@@ -44,7 +44,7 @@ impl MemberConfig {
         if !(1..=8).contains(&self.interfaces.len()) {
             return Err(Complaint::new(
                 "interfaces",
-                format!("name 1 to 8 interfaces, not {}", self.interfaces.len()),
+                format!("must list 1 to 8 interfaces, not {}", self.interfaces.len()),
             ));
         }
         for (index, interface) in self.interfaces.iter().enumerate() {
@@ -67,7 +67,10 @@ impl MemberConfig {
         if self.mtu_bytes != 0 && !(1280..=9000).contains(&self.mtu_bytes) {
             return Err(Complaint::new(
                 "mtuBytes",
-                format!("must be 0 (learn) or 1280 to 9000, not {}", self.mtu_bytes),
+                format!(
+                    "must be 0 (auto-detect) or 1280 to 9000, not {}",
+                    self.mtu_bytes
+                ),
             ));
         }
         if !QUEUES.contains(&self.packet_queues) {
@@ -86,7 +89,10 @@ impl MemberConfig {
         }
         self.network.check()?;
         if self.groups.is_empty() {
-            return Err(Complaint::new("groups", "name at least one group to join"));
+            return Err(Complaint::new(
+                "groups",
+                "must list at least one group to join",
+            ));
         }
         for (index, group) in self.groups.iter().enumerate() {
             group.check(&format!("groups[{index}]"))?;
@@ -96,7 +102,7 @@ impl MemberConfig {
             {
                 return Err(Complaint::new(
                     format!("groups[{index}].groupID"),
-                    format!("group {} is named twice", group.group_id),
+                    format!("group {} is listed twice", group.group_id),
                 ));
             }
         }
@@ -109,13 +115,13 @@ impl NetworkConfig {
         if self.mark == 0 {
             return Err(Complaint::new(
                 "network.mark",
-                "must not be 0, which every other packet carries",
+                "must not be 0, which is the fwmark of unmarked packets",
             ));
         }
         if !(256..=2_000_000_000).contains(&self.routing_table) {
             return Err(Complaint::new(
                 "network.routingTable",
-                "must be 256 to 2000000000; lower numbers belong to the system",
+                "must be 256 to 2000000000; lower numbers are reserved for the system",
             ));
         }
         if !(1..=28_000).contains(&self.rule_preference) {
@@ -133,13 +139,13 @@ impl GroupConfig {
         if self.group_address.is_some() {
             return Err(Complaint::new(
                 format!("{field}.groupAddress"),
-                "is for `protocol: GDOI`; G-IKEv2 names a group by `groupID`",
+                "requires `protocol: GDOI`; G-IKEv2 identifies a group by `groupID`",
             ));
         }
         if self.key_server_identities.is_empty() {
             return Err(Complaint::new(
                 format!("{field}.keyServerIdentities"),
-                "say who may be a key server, for example {type: FQDN, value: \"*.keyserver.getvpn\"}",
+                "must list at least one key server identity, for example {type: FQDN, value: \"*.keyserver.getvpn\"}",
             ));
         }
         Ok(())
@@ -158,26 +164,26 @@ impl GroupConfig {
         if identity.is_some_and(|identity| identity.kind == IdentityKind::DistinguishedName) {
             return refuse(
                 "identity.type",
-                "write FQDN or KeyID, or remove `identity` to go by the member's address",
+                "use FQDN or KeyID, or remove `identity` to identify the member by its address",
             );
         }
         let mut names = self.key_server_identities.iter();
         if let Some(index) = names.position(|name| name.value.starts_with("*.")) {
             return refuse(
                 &format!("keyServerIdentities[{index}].value"),
-                "names are exact; write that of each key server, or none if they go by their addresses",
+                "wildcards are not supported; list each key server's identity, or none if the key servers use their addresses as identities",
             );
         }
         if self.proposals.is_some() {
             return refuse(
                 "proposals",
-                "the key server chooses among all that the member has; remove the field",
+                "the member always offers all supported proposals; remove the field",
             );
         }
         if self.nat_traversal == NatTraversal::Required {
             return refuse(
                 "natTraversal",
-                "it cannot be required; write Auto or Disabled",
+                "NAT traversal cannot be Required; use Auto or Disabled",
             );
         }
         Ok(())
@@ -191,23 +197,25 @@ impl GroupConfig {
         if self.group_id > HIGHEST_GROUP {
             return Err(Complaint::new(
                 format!("{field}.groupID"),
-                format!(
-                    "must be 0 to {HIGHEST_GROUP}, not {}: no key server has such a group",
-                    self.group_id
-                ),
+                format!("must be 0 to {HIGHEST_GROUP}, not {}", self.group_id),
             ));
         }
         if !(1..=8).contains(&self.key_servers.len()) {
             return Err(Complaint::new(
                 format!("{field}.keyServers"),
-                format!("name 1 to 8 key servers, not {}", self.key_servers.len()),
+                format!(
+                    "must list 1 to 8 key servers, not {}",
+                    self.key_servers.len()
+                ),
             ));
         }
         for (index, server) in self.key_servers.iter().enumerate() {
             if server.port() == 0 || server.ip().is_unspecified() || server.ip().is_multicast() {
                 return Err(Complaint::new(
                     format!("{field}.keyServers[{index}]"),
-                    format!("`{server}` is no key server; write for example 192.0.2.1:848"),
+                    format!(
+                        "`{server}` is not a valid key server address; expected a value such as 192.0.2.1:848"
+                    ),
                 ));
             }
         }
@@ -220,7 +228,7 @@ impl GroupConfig {
             if identity.kind == IdentityKind::DistinguishedName {
                 return Err(Complaint::new(
                     format!("{field}.type"),
-                    "name a key server by FQDN, which its certificate must hold as well",
+                    "DistinguishedName is not supported for key servers; use an FQDN from the key server's certificate",
                 ));
             }
         }
@@ -229,7 +237,7 @@ impl GroupConfig {
         {
             return Err(Complaint::new(
                 format!("{field}.proposals"),
-                format!("name 1 to 8 proposals, not {}", proposals.len()),
+                format!("must list 1 to 8 proposals, not {}", proposals.len()),
             ));
         }
         check_flows(&format!("{field}.bypass"), &self.bypass)?;
@@ -245,7 +253,7 @@ impl GroupConfig {
                 return Err(Complaint::new(
                     format!("{field}.{name}[{index}]"),
                     format!(
-                        "`{}` is no address of {whose}; write for example 192.0.2.7",
+                        "`{}` is not a valid address for {whose}; expected a unicast address such as 192.0.2.7",
                         addresses[index]
                     ),
                 ));
@@ -259,11 +267,11 @@ impl GroupConfig {
             (Some(_), None) | (None, Some(_)) => Ok(()),
             (Some(_), Some(_)) => Err(Complaint::new(
                 format!("{field}.authentication"),
-                "give preSharedKeyFile or certificate, not both",
+                "set preSharedKeyFile or certificate, not both",
             )),
             (None, None) => Err(Complaint::new(
                 format!("{field}.authentication"),
-                "give preSharedKeyFile or certificate",
+                "set preSharedKeyFile or certificate",
             )),
         }
     }
@@ -307,7 +315,7 @@ pub fn check_interface(field: &str, name: &str) -> Result<(), Complaint> {
     } else {
         Err(Complaint::new(
             field,
-            format!("`{name}` is no interface name of 1 to 15 characters"),
+            format!("`{name}` is not a valid interface name (1 to 15 characters, not `lo`)"),
         ))
     }
 }
@@ -318,7 +326,7 @@ fn check_identity(field: &str, identity: &IdentityConfig) -> Result<(), Complain
     } else {
         Err(Complaint::new(
             format!("{field}.value"),
-            "must be 1 to 255 octets long",
+            "must be 1 to 255 bytes long",
         ))
     }
 }

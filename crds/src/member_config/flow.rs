@@ -129,7 +129,7 @@ impl FromStr for Ports {
         match (first.trim().parse(), last.trim().parse()) {
             (Ok(first), Ok(last)) if first <= last => Ok(Self(first..=last)),
             _ => Err(format!(
-                "`{text}` is no port or port range; write for example 22 or 1000-2000"
+                "`{text}` is not a port or port range; expected a value such as 22 or 1000-2000"
             )),
         }
     }

@@ -74,7 +74,7 @@ impl GroupPolicy {
             ),
             (
                 true,
-                "a pre-shared key of one GDOI member opens the traffic of the whole group, and a short one can be guessed offline",
+                "a pre-shared key of one GDOI member gives access to the traffic of the whole group, and a short key can be guessed offline",
             ),
             (
                 true,
@@ -82,7 +82,7 @@ impl GroupPolicy {
             ),
             (
                 true,
-                "there is no time-based anti-replay, and no key in advance for an outage of all key servers",
+                "there is no time-based anti-replay, and no pre-staged key to bridge an outage of all key servers",
             ),
             (
                 gdoi.signature_hash == GdoiSignatureHash::Sha1,
@@ -94,7 +94,7 @@ impl GroupPolicy {
             ),
             (
                 cbc,
-                "packets encrypted with AES-CBC name no sender, so replays of them go unnoticed",
+                "packets encrypted with AES-CBC carry no Sender-ID, so replays are not detected",
             ),
         ];
         let losses = losses.into_iter();

@@ -97,7 +97,7 @@ impl RegistrationPolicy {
                 "registration.proposals",
                 format!("{} proposals", proposals.len()),
                 format!("there must be 1 to {MOST_PROPOSALS}"),
-                "name the combinations of algorithms that members may register with",
+                "list the algorithm combinations that members may register with",
             );
         }
         findings.range(

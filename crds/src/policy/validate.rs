@@ -125,7 +125,7 @@ impl GroupPolicy {
             findings.add(
                 "name",
                 &self.name,
-                "it must start with a letter and hold at most 49 lower-case letters, digits and '-'",
+                "it must start with a letter and contain at most 49 lower-case letters, digits and '-'",
                 "rename the group",
             );
         }
@@ -164,7 +164,7 @@ impl GroupPolicy {
                     field,
                     "",
                     "an identity pattern may not be empty",
-                    "name the identity, or remove the entry",
+                    "specify an identity, or remove the entry",
                 );
             } else if identity.kind == IdentityKind::Address
                 && !identity.value.contains('*')
@@ -219,7 +219,7 @@ impl GroupPolicy {
                 "rekey.leadTimeSeconds",
                 rekey.lead_time_seconds,
                 format!(
-                    "the lead time must be shorter than the key encryption key's life ({} s)",
+                    "the lead time must be shorter than the key encryption key's lifetime ({} s)",
                     rekey.kek_lifetime_seconds
                 ),
                 "lower it",
@@ -241,7 +241,7 @@ impl GroupPolicy {
                     "rekey.transport.Multicast.address",
                     address,
                     "it must be a routable multicast address: IPv4 in 224.0.1.0-239.255.255.255 or IPv6 in ff00::/8",
-                    "choose one, for example in 239.0.0.0/8",
+                    "choose an address, for example in 239.0.0.0/8",
                 );
             }
             findings.range("rekey.transport.Multicast.port", *port, 1, 65_535);

@@ -33,18 +33,18 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
                     "maxLength": 316,
                 },
                 "status": {
-                    "description": "Whether the aspect holds: True, False or Unknown.",
+                    "description": "Status of the condition: True, False or Unknown.",
                     "type": "string",
                     "enum": ["True", "False", "Unknown"],
                 },
                 "reason": {
-                    "description": "The reason, as one CamelCase word that programs may rely on.",
+                    "description": "Stable, machine-readable reason in CamelCase.",
                     "type": "string",
                     "minLength": 1,
                     "maxLength": 1024,
                 },
                 "message": {
-                    "description": "The reason, as text for people.",
+                    "description": "Human-readable explanation.",
                     "type": "string",
                     "maxLength": LONGEST_MESSAGE,
                 },

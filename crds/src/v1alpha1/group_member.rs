@@ -31,23 +31,23 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
     cel,
     status = "GroupMemberStatus",
     derive = "PartialEq",
-    doc = "A GroupMember says how a set of pods takes part in a GetVpnGroup: on which interfaces, what stays unencrypted, and what happens while there are no keys.",
+    doc = "A GroupMember makes a set of pods members of a GetVpnGroup. It specifies the protected interfaces, the flows that stay unencrypted, and the handling of traffic while there are no keys.",
     selectable = ".spec.groupRef.name",
     // The object's name is also used in a label key, so it is limited to 63 characters.
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$')")
         .message("name must be no more than 63 characters, start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
     printcolumn(name = "Group", type_ = "string", json_path = ".spec.groupRef.name", description = "Group the pods belong to"),
-    printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status", description = "Whether every pod is in order"),
-    printcolumn(name = "Registered", type_ = "string", json_path = ".status.pods.summary", description = "Pods registered, of those injected"),
+    printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status", description = "Whether every pod is healthy"),
+    printcolumn(name = "Registered", type_ = "string", json_path = ".status.pods.summary", description = "Registered and injected pods"),
     printcolumn(name = "Direction", type_ = "string", json_path = ".spec.direction", description = "Whether the pods send encrypted traffic"),
-    printcolumn(name = "Failure-Mode", type_ = "string", json_path = ".spec.failureMode", description = "What happens to traffic without keys"),
+    printcolumn(name = "Failure-Mode", type_ = "string", json_path = ".spec.failureMode", description = "Handling of traffic while there are no keys"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp", description = "Time since the object was created"),
     printcolumn(name = "Outdated", type_ = "integer", json_path = ".status.pods.outdated", description = "Pods with an older sidecar", priority = 1),
     printcolumn(name = "Interfaces", type_ = "string", json_path = ".spec.interfaces", description = "Protected interfaces", priority = 1),
     printcolumn(name = "Local-Interface", type_ = "string", json_path = ".spec.localInterface", description = "Interface whose address the member registers from", priority = 1),
     printcolumn(name = "Bypass", type_ = "string", json_path = ".spec.bypass[*].name", description = "Flows the member keeps unencrypted", priority = 1),
-    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", description = "Why it is ready or not", priority = 1),
+    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", description = "Reason of the Ready condition", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -259,7 +259,7 @@ fn flow_action(_: &mut SchemaGenerator) -> Schema {
         "enum": ["Deny", "Permit"],
         "x-kubernetes-validations": [{
             "rule": "self != 'Permit'",
-            "message": "may not be 'Permit': a member's list only leaves flows unencrypted, and no key server makes keys for it; write a rule with `action` 'Permit' in a SecurityAssociation",
+            "message": "may not be 'Permit': a GroupMember can only exempt flows from encryption, because key servers generate no keys for them; write a rule with `action` 'Permit' in a SecurityAssociation",
         }],
     })
 }

@@ -25,20 +25,20 @@ pub use crate::policy::Action;
     cel,
     status = "SecurityAssociationStatus",
     derive = "PartialEq",
-    doc = "A SecurityAssociation says which traffic of a GetVpnGroup is encrypted, and how. The rules of all SecurityAssociations of a group, by their order, are the policy that every member enforces.",
+    doc = "A SecurityAssociation specifies which traffic of a GetVpnGroup is encrypted, and how. The rules of all SecurityAssociations of a group, sorted by `order`, form the policy that every member enforces.",
     selectable = ".spec.groupRef.name",
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$')")
         .message("name must be no more than 63 characters, start with a letter and contain only lower-case letters, digits and '-'")
         .field_path(".metadata.name"),
-    printcolumn(name = "Group", type_ = "string", json_path = ".spec.groupRef.name", description = "Group it belongs to"),
-    printcolumn(name = "Order", type_ = "integer", json_path = ".spec.order", description = "Place among the group's SecurityAssociations"),
-    printcolumn(name = "Accepted", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].status", description = "Whether the group took it into its policy"),
-    printcolumn(name = "Permits", type_ = "integer", json_path = ".status.permitRules", description = "Rules that encrypt"),
-    printcolumn(name = "SAs", type_ = "integer", json_path = ".status.securityAssociations", description = "Security associations every member holds for it"),
+    printcolumn(name = "Group", type_ = "string", json_path = ".spec.groupRef.name", description = "Group the rules belong to"),
+    printcolumn(name = "Order", type_ = "integer", json_path = ".spec.order", description = "Evaluation order among the group's SecurityAssociations"),
+    printcolumn(name = "Accepted", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].status", description = "Whether the rules are part of the group's policy"),
+    printcolumn(name = "Permits", type_ = "integer", json_path = ".status.permitRules", description = "Number of Permit rules"),
+    printcolumn(name = "SAs", type_ = "integer", json_path = ".status.securityAssociations", description = "Security associations each member holds for these rules"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp", description = "Time since the object was created"),
     printcolumn(name = "Encryption", type_ = "string", json_path = ".spec.transform.encryption", description = "Cipher", priority = 1),
-    printcolumn(name = "Replay", type_ = "string", json_path = ".spec.antiReplay.mode", description = "How replayed packets are found", priority = 1),
-    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].reason", description = "Why it was accepted or not", priority = 1),
+    printcolumn(name = "Replay", type_ = "string", json_path = ".spec.antiReplay.mode", description = "Anti-replay mode", priority = 1),
+    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].reason", description = "Reason of the Accepted condition", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = super::field::local_group_ref())]
@@ -134,7 +134,7 @@ fn encryption(_: &mut SchemaGenerator) -> Schema {
         ],
         "x-kubernetes-validations": [{
             "rule": "!self.endsWith('CBC')",
-            "message": "may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its HMAC, such as 'AES256CBC-SHA256'",
+            "message": "may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which are AEAD ciphers; GDOI-only groups may use CBC with an explicit HMAC, such as 'AES256CBC-SHA256'",
         }],
     })
 }

@@ -30,7 +30,7 @@ spec:
 
 fn messages(text: &str) -> Vec<String> {
     load("vpn.yaml", text)
-        .expect_err("the file is wrong")
+        .expect_err("the file should be invalid")
         .0
         .iter()
         .map(ToString::to_string)
@@ -43,7 +43,7 @@ fn documents_come_out_with_their_defaults() {
         "vpn.yaml",
         &format!("# a comment\n---\n{GROUP}---\n{ASSOCIATION}---\n"),
     )
-    .expect("a sound file");
+    .expect("a valid file");
     assert_eq!((manifests.len(), manifests.is_empty()), (2, false));
     let group = &manifests.groups[0].spec;
     assert_eq!(
@@ -71,9 +71,9 @@ fn what_has_no_value_is_not_there_and_integers_may_have_a_point() {
         "  description:\n  direction: null\n  traffic: ~\n  rekey: { kekLifetimeSeconds: 3.6e3 }\n";
     let text = GROUP.replace("groupID: 1", "groupID: 1.0") + more;
     let text = text.replace("name: voice", "name: voice\n  annotations:");
-    let found = load("vpn.yaml", &text).expect("as the API server takes it");
+    let found = load("vpn.yaml", &text).expect("a file that the API server accepts should load");
     let plain = GROUP.to_owned() + "  rekey: { kekLifetimeSeconds: 3600 }\n";
-    let plain = load("vpn.yaml", &plain).expect("a sound file");
+    let plain = load("vpn.yaml", &plain).expect("a valid file");
     assert_eq!(found.groups[0].spec, plain.groups[0].spec);
     let missing = messages(&GROUP.replace("groupID: 1", "groupID:"));
     assert!(missing[0].contains("groupID: is required"), "{missing:?}");
@@ -86,7 +86,7 @@ fn what_has_no_value_is_not_there_and_integers_may_have_a_point() {
 
 #[test]
 fn a_default_is_the_same_in_the_schema_and_in_the_type() {
-    let manifests = load("vpn.yaml", &format!("{GROUP}---\n{ASSOCIATION}")).expect("a sound file");
+    let manifests = load("vpn.yaml", &format!("{GROUP}---\n{ASSOCIATION}")).expect("a valid file");
     let typed = serde_json::from_value(crate::support::group()).expect("a group");
     assert_eq!(
         manifests.groups[0],
@@ -120,14 +120,14 @@ fn malformed_yaml_is_told_with_its_line() {
 fn a_file_may_have_ten_thousand_documents() {
     let documents = |count: usize| messages(&"--- 1\n".repeat(count)).pop();
     assert!(documents(10_000).is_some_and(|it| it.contains("document 10000: must be an object")));
-    let refused = documents(10_001).expect("a refusal");
+    let refused = documents(10_001).expect("an error");
     assert!(
         refused.ends_with(": has more than 10000 documents; split the file"),
         "{refused}"
     );
     // The document limit is checked before parsing, so the syntax errors are not reported.
     let malformed = format!("kind: [\n{}", "---\nkind: [\n".repeat(10_000));
-    let refused = messages(&malformed).pop().expect("a refusal");
+    let refused = messages(&malformed).pop().expect("an error");
     assert!(
         refused.starts_with("vpn.yaml:20000: has more than 10000"),
         "{refused}"
@@ -267,7 +267,7 @@ fn the_items_of_a_list_are_taken_like_documents() {
         let items = [item(group), item(ASSOCIATION)].concat();
         format!("apiVersion: v1\nitems:\n{items}kind: List\nmetadata:\n  resourceVersion: \"\"\n")
     };
-    let manifests = load("vpn.yaml", &list(GROUP)).expect("a sound file");
+    let manifests = load("vpn.yaml", &list(GROUP)).expect("a valid file");
     let objects = (
         manifests.groups.len(),
         manifests.security_associations.len(),

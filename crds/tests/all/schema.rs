@@ -77,7 +77,7 @@ fn nothing_is_used_that_the_offline_check_does_not_know() {
         "x-kubernetes-map-type",
         "x-kubernetes-validations",
     ];
-    no_node("with an unknown key word", |_, node| {
+    no_node("with an unknown keyword", |_, node| {
         node.as_object()
             .into_iter()
             .flatten()
@@ -148,7 +148,7 @@ fn every_field_is_documented() {
 
 #[test]
 fn every_default_of_an_object_is_written_out() {
-    no_node("a bare default", |_, node| {
+    no_node("an empty object as default", |_, node| {
         node["default"]
             .as_object()
             .is_some_and(serde_json::Map::is_empty)
@@ -229,7 +229,7 @@ fn every_rule_has_words_and_points_at_a_field_there_is() {
                     for part in field.split('.').skip(1) {
                         target = &target["properties"][part];
                     }
-                    assert!(target.is_object(), "{path}: {field} is a field");
+                    assert!(target.is_object(), "{path}: {field} does not exist");
                 }
             }
         });

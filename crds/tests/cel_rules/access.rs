@@ -13,7 +13,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
     let certificate = |source: Value| json!({ "mode": "Certificate", "certificate": source });
     run(vec![
         case(
-            "C4",
+            "certificate authorization rejects Hostname identity",
             &base,
             &[
                 (
@@ -34,7 +34,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C11",
+            "PSK mode requires a Secret",
             &base,
             &[("/spec/authentication", psk.clone())],
             &[("/spec/authentication", json!({ "mode": "PreSharedKey" }))],
@@ -43,7 +43,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C28",
+            "hostnames require Hostname identity",
             &with(&base, "/spec/authentication", psk.clone()),
             &[
                 (
@@ -59,7 +59,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             &["spec.identity: `identity` must be 'Hostname' when `authorization.hostnames` is set"],
         ),
         case(
-            "C29",
+            "PSK authorization requires PSK authentication",
             &with(
                 &base,
                 "/spec/authorization",
@@ -72,7 +72,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C60",
+            "GDOI rejects the default authentication",
             &with(
                 &base,
                 "/spec/registration",
@@ -85,7 +85,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C60, certificates",
+            "GDOI certificates must come from a Secret",
             &with(
                 &base,
                 "/spec/registration",
@@ -101,7 +101,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C29, the other way round",
+            "certificate authorization requires certificate authentication",
             &with(&base, "/spec/identity", json!("DistinguishedName")),
             &[(
                 "/spec/authorization",
@@ -119,7 +119,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C4, address",
+            "certificate authorization rejects Address identity",
             &with(
                 &base,
                 "/spec/authorization",
@@ -132,7 +132,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C32",
+            "certificate settings require Certificate mode",
             &base,
             &[(
                 "/spec/authentication",
@@ -147,7 +147,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C35",
+            "renewal time is shorter than certificate lifetime",
             &base,
             &[(
                 "/spec/authentication",
@@ -162,7 +162,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C36",
+            "Secret issuer requires secretRef",
             &base,
             &[(
                 "/spec/authentication",
@@ -177,7 +177,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C36, cert-manager",
+            "cert-manager issuer requires issuerRef",
             &base,
             &[(
                 "/spec/authentication",
@@ -192,7 +192,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C37",
+            "certificate authorization requires subjects",
             &with(&base, "/spec/identity", json!("DistinguishedName")),
             &[(
                 "/spec/authorization",
@@ -204,7 +204,7 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C38",
+            "PSK authorization requires addresses or hostnames",
             &with(&base, "/spec/authentication", psk.clone()),
             &[(
                 "/spec/authorization",
@@ -249,7 +249,7 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
             ],
         ),
         case(
-            "where the certificates come from",
+            "certificate source",
             &group(),
             &right,
             &changed("/spec/authentication/certificate/secretRef", Value::Null),
@@ -279,7 +279,7 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
     let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     run(vec![
         case(
-            "C68",
+            "migration excludes GDOI",
             &with(
                 &with(&group(), "/spec/authentication", psk.clone()),
                 "/spec/migration",
@@ -298,7 +298,7 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
             ],
         ),
         case(
-            "C65",
+            "other namespaces require internal certificates",
             &with(&group(), "/spec/authentication", psk),
             &[allowed(json!({ "from": "Same" }))],
             &[allowed(json!({ "from": "All" }))],
@@ -307,14 +307,14 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
             ],
         ),
         case(
-            "C66",
+            "namespace names require Selector",
             &group(),
             &[allowed(json!({ "from": "Selector", "names": ["shop"] }))],
             &[allowed(json!({ "names": ["shop"] }))],
             &["spec.allowedNamespaces.names: `names` may be set only when `from` is 'Selector'"],
         ),
         case(
-            "C66, wildcard",
+            "no wildcards in namespace names",
             &group(),
             &[allowed(json!({ "from": "Selector", "names": ["shop-2"] }))],
             &[allowed(json!({ "from": "Selector", "names": ["shop-*"] }))],
@@ -323,14 +323,14 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
             ],
         ),
         case(
-            "C58, namespaces",
+            "namespace selector is not empty",
             &group(),
             std::slice::from_ref(&by_label),
             &[allowed(json!({ "from": "Selector", "selector": {} }))],
             &["spec.allowedNamespaces.selector: must name at least one label"],
         ),
         case(
-            "C66, nothing selected",
+            "Selector requires a selector or names",
             &group(),
             std::slice::from_ref(&by_label),
             &[allowed(json!({ "from": "Selector" }))],

@@ -11,14 +11,14 @@ fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink(
     let old = group();
     let described = with(&old, "/spec/description", json!("another"));
     run_update(
-        "C1",
+        "groupID is immutable",
         &old,
         &described,
         &with(&old, "/spec/groupID", json!(2)),
         &["spec.groupID: is immutable"],
     );
     run_update(
-        "C7",
+        "volumes cannot shrink",
         &old,
         &with(&old, "/spec/keyServers/storage", json!({ "size": "2Gi" })),
         &with(&old, "/spec/keyServers/storage", json!({ "size": "512Mi" })),
@@ -51,7 +51,7 @@ fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink(
         ),
     ] {
         run_update(
-            "C8",
+            "storage class cannot be changed or removed",
             &classed,
             &classed,
             refused,
@@ -59,7 +59,7 @@ fn a_group_keeps_its_number_and_its_storage_class_and_its_volumes_do_not_shrink(
         );
     }
     run_update(
-        "C8",
+        "storage class cannot be added",
         &old,
         &old,
         &classed,
@@ -74,7 +74,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
     let multicast = json!({ "address": "232.1.1.1" });
     run(vec![
         case(
-            "C2",
+            "Multicast transport requires multicast settings",
             &base,
             &[(
                 "/spec/rekey",
@@ -86,7 +86,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C2, the other way round",
+            "multicast settings require Multicast transport",
             &base,
             &[("/spec/rekey", json!({ "transport": "Unicast" }))],
             &[("/spec/rekey", json!({ "multicast": multicast }))],
@@ -95,7 +95,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C9",
+            "KEK lifetime is at least TEK lifetime",
             &base,
             &[
                 ("/spec/traffic", json!({ "lifetimeSeconds": 300 })),
@@ -110,7 +110,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C10",
+            "lead time and retransmissions fit in TEK lifetime",
             &base,
             &[("/spec/traffic", json!({ "lifetimeSeconds": 141 }))],
             &[("/spec/traffic", json!({ "lifetimeSeconds": 140 }))],
@@ -119,7 +119,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C26",
+            "signing key from Secret requires secretRef",
             &base,
             &[(
                 "/spec/rekey",
@@ -134,7 +134,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C27",
+            "minimum signing key rotation period",
             &base,
             &[(
                 "/spec/rekey",
@@ -149,7 +149,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C30",
+            "deactivation delay exceeds activation delay",
             &base,
             &[("/spec/traffic", json!({ "activationDelaySeconds": 14 }))],
             &[("/spec/traffic", json!({ "activationDelaySeconds": 15 }))],
@@ -158,7 +158,7 @@ fn rekeys_and_lifetimes_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C31",
+            "delays fit in TEK lifetime",
             &base,
             &[(
                 "/spec/traffic",
@@ -185,7 +185,7 @@ fn multicast_rekeys_go_to_a_routable_multicast_address() {
         assert_eq!(
             create(&with(&group(), "/spec/rekey", rekey(accepted))),
             Vec::<String>::new(),
-            "C3 {accepted}"
+            "should accept {accepted}"
         );
     }
     for refused in [
@@ -199,7 +199,7 @@ fn multicast_rekeys_go_to_a_routable_multicast_address() {
         assert_eq!(
             create(&with(&group(), "/spec/rekey", rekey(refused))),
             [says],
-            "C3 {refused}"
+            "should reject {refused}"
         );
     }
 }

@@ -12,7 +12,7 @@ fn key_servers_of_a_group_fit_together() {
     let registration = |server, member| json!({ "keyServerLifetimeSeconds": server, "memberLifetimeSeconds": member });
     run(vec![
         case(
-            "C5",
+            "member IKE SA lifetime is at most the key server's",
             &base,
             &[("/spec/registration", registration(600, 600))],
             &[("/spec/registration", registration(600, 601))],
@@ -21,7 +21,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C5 with one key server",
+            "minimum member IKE SA lifetime with one replica",
             &with(&base, "/spec/keyServers/replicas", json!(1)),
             &[("/spec/registration", registration(600, 601))],
             &[("/spec/registration", registration(600, 59))],
@@ -30,7 +30,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C6",
+            "minimum key server IKE SA lifetime with one replica",
             &with(&base, "/spec/keyServers/replicas", json!(1)),
             &[("/spec/registration", registration(60, 60))],
             &[("/spec/registration", registration(59, 60))],
@@ -39,7 +39,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C12",
+            "priority ordinals are below replicas",
             &base,
             &[(
                 "/spec/keyServers/priorities",
@@ -54,7 +54,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C14",
+            "key servers are required",
             &base,
             &[],
             &[("/spec/keyServers", Value::Null)],
@@ -63,7 +63,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C14, not both",
+            "keyServers and keyServersFrom are exclusive",
             &with(
                 &base,
                 "/spec/authentication",
@@ -89,7 +89,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C14, authorization",
+            "shared key servers require authorization",
             &base,
             &[],
             &[
@@ -101,7 +101,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C24, order of key servers",
+            "no duplicates in defaultOrder",
             &base,
             &[(
                 "/spec/keyServers/registration",
@@ -114,7 +114,7 @@ fn key_servers_of_a_group_fit_together() {
             &["spec.keyServers.registration.defaultOrder: must not contain duplicates"],
         ),
         case(
-            "C39",
+            "defaultOrder ordinals are below replicas",
             &base,
             &[(
                 "/spec/keyServers/registration",
@@ -129,7 +129,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C40",
+            "Equal toleration requires a value",
             &base,
             &[(
                 "/spec/keyServers/placement",
@@ -144,7 +144,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C50",
+            "quantities are positive",
             &base,
             &[(
                 "/spec/keyServers/resources",
@@ -156,7 +156,7 @@ fn key_servers_of_a_group_fit_together() {
             ],
         ),
         case(
-            "C54",
+            "NAT traversal port is 4500",
             &base,
             &[(
                 "/spec/keyServers/service",
@@ -167,7 +167,7 @@ fn key_servers_of_a_group_fit_together() {
                 json!({ "port": 1848, "natTraversalPort": 4501 }),
             )],
             &[
-                "spec.keyServers.service.natTraversalPort: must be 4500; members use no other port through address translation",
+                "spec.keyServers.service.natTraversalPort: must be 4500; members use only this port for NAT traversal",
             ],
         ),
     ]);
@@ -185,12 +185,12 @@ fn a_group_keeps_to_its_own_key_servers_or_to_those_of_another() {
     let guest = with(&guest, "/spec/keyServersFrom", shared);
     for (old, refused) in [(&own, &guest), (&guest, &own)] {
         run_update(
-            "C53",
+            "keyServersFrom cannot be added or removed",
             old,
             &with(old, "/spec/description", json!("another")),
             refused,
             &[
-                "spec.keyServersFrom: may not be added to a group that exists, nor removed from it; create the group again under a new name",
+                "spec.keyServersFrom: may not be added to or removed from an existing group; recreate the group under a new name",
             ],
         );
     }
@@ -208,7 +208,7 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
     let address = ("/spec/externalKeyServers/groupAddress", json!("192.0.2.1"));
     run(vec![
         case(
-            "C62",
+            "external key servers require PSK authentication",
             &base,
             &[],
             &[("/spec/authentication", json!({}))],
@@ -217,7 +217,7 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
             ],
         ),
         case(
-            "C63",
+            "G-IKEv2 requires hostnames and no groupAddress",
             &base,
             &[protocol.clone(), names("*.example")],
             &[protocol.clone(), address.clone()],
@@ -227,14 +227,14 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
             ],
         ),
         case(
-            "C63, exact names",
+            "no wildcard hostnames with GDOI",
             &base,
             &[names("ks.example"), address],
             &[names("*.example")],
             &["spec.externalKeyServers.hostnames: names must be exact when `protocol` is 'GDOI'"],
         ),
         case(
-            "C63, addresses",
+            "external addresses are IP addresses",
             &base,
             &[],
             &[
@@ -249,7 +249,7 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
     ]);
     let own = with(&base, "/spec/externalKeyServers", Value::Null);
     let own = with(&own, "/spec/keyServers", json!({}));
-    let fixed = "spec.externalKeyServers: may not be added to a group that exists, nor removed from it; create the group again under a new name";
+    let fixed = "spec.externalKeyServers: may not be added to or removed from an existing group; recreate the group under a new name";
     run_update("added", &own, &own, &base, &[fixed]);
     run_update("removed", &base, &base, &own, &[fixed]);
 }

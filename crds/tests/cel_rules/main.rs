@@ -53,14 +53,14 @@ pub(crate) fn run(cases: Vec<Case>) {
         assert_eq!(
             create(&case.accepted),
             Vec::<String>::new(),
-            "{} accepts {}",
+            "{}: should accept {}",
             case.rule,
             case.accepted
         );
         assert_eq!(
             create(&case.refused),
             case.says,
-            "{} refuses {}",
+            "{}: should reject {}",
             case.rule,
             case.refused
         );
@@ -78,7 +78,11 @@ pub(crate) fn run_update(
     assert_eq!(
         update(accepted, old),
         Vec::<String>::new(),
-        "{rule} accepts {accepted}"
+        "{rule}: should accept {accepted}"
     );
-    assert_eq!(update(refused, old), says, "{rule} refuses {refused}");
+    assert_eq!(
+        update(refused, old),
+        says,
+        "{rule}: should reject {refused}"
+    );
 }

@@ -18,7 +18,7 @@ fn settings_of_a_member_fit_together() {
     };
     run(vec![
         case(
-            "C22",
+            "multiple interfaces require localInterface",
             &base,
             &[
                 ("/spec/interfaces", json!(["eth0", "net1"])),
@@ -30,21 +30,21 @@ fn settings_of_a_member_fit_together() {
             ],
         ),
         case(
-            "C22, one of them",
+            "localInterface is listed in interfaces",
             &base,
             &[("/spec/localInterface", json!("eth0"))],
             &[("/spec/localInterface", json!("net1"))],
             &["spec.localInterface: `localInterface` must be one of `interfaces`"],
         ),
         case(
-            "C55",
+            "interface name characters",
             &base,
             &[("/spec/interfaces", json!(["bond0.100"]))],
             &[("/spec/interfaces", json!(["x\" } accept #"]))],
             &["spec.interfaces: names must contain only letters, digits, '_', '.', '@' and '-'"],
         ),
         case(
-            "C23",
+            "failClosed settings require FailClosed mode",
             &base,
             &[("/spec/failClosed", json!({}))],
             &[
@@ -54,21 +54,21 @@ fn settings_of_a_member_fit_together() {
             &["spec.failClosed: `failClosed` may be set only when `failureMode` is 'FailClosed'"],
         ),
         case(
-            "C24",
+            "no duplicates in keyServerOrder",
             &base,
             &[("/spec/keyServerOrder", json!([2, 0]))],
             &[("/spec/keyServerOrder", json!([2, 0, 2]))],
             &["spec.keyServerOrder: must not contain duplicates"],
         ),
         case(
-            "C43",
+            "unique flow names in bypass",
             &base,
             &[("/spec/bypass", json!([{ "name": "a" }, { "name": "b" }]))],
             &[("/spec/bypass", json!([{ "name": "a" }, { "name": "a" }]))],
             &["spec.bypass: flow names must be unique"],
         ),
         case(
-            "C43, before registration",
+            "unique flow names in allowClear",
             &base,
             &[(
                 "/spec/failClosed",
@@ -81,7 +81,7 @@ fn settings_of_a_member_fit_together() {
             &["spec.failClosed.allowClear: flow names must be unique"],
         ),
         case(
-            "C44",
+            "flow uses one IP family",
             &base,
             &[flow(
                 json!({ "source": "fd00::/8", "destination": "fd00::/8" }),
@@ -94,7 +94,7 @@ fn settings_of_a_member_fit_together() {
             ],
         ),
         case(
-            "C45",
+            "ports require TCP or UDP",
             &base,
             &[flow(
                 json!({ "protocol": "TCP", "destinationPorts": ["2049"] }),
@@ -105,7 +105,7 @@ fn settings_of_a_member_fit_together() {
             ],
         ),
         case(
-            "C46",
+            "protocolNumber requires protocol Any",
             &base,
             &[flow(json!({ "protocolNumber": 112 }))],
             &[flow(json!({ "protocol": "GRE", "protocolNumber": 112 }))],
@@ -114,23 +114,23 @@ fn settings_of_a_member_fit_together() {
             ],
         ),
         case(
-            "C52",
+            "flow action cannot be Permit",
             &base,
             &[flow(json!({ "action": "Deny", "protocol": "OSPF" }))],
             &[flow(json!({ "action": "Permit", "protocol": "OSPF" }))],
             &[
-                "spec.bypass[0].action: may not be 'Permit': a member's list only leaves flows unencrypted, and no key server makes keys for it; write a rule with `action` 'Permit' in a SecurityAssociation",
+                "spec.bypass[0].action: may not be 'Permit': a GroupMember can only exempt flows from encryption, because key servers generate no keys for them; write a rule with `action` 'Permit' in a SecurityAssociation",
             ],
         ),
         case(
-            "C47",
+            "minimum MTU",
             &base,
             &[("/spec/sidecar", json!({ "mtuBytes": 1280 }))],
             &[("/spec/sidecar", json!({ "mtuBytes": 1279 }))],
             &["spec.sidecar.mtuBytes: `mtuBytes` must be 0 or greater than or equal to 1280"],
         ),
         case(
-            "C61",
+            "queue count is a power of two",
             &base,
             &[("/spec/sidecar", json!({ "packetQueues": 4 }))],
             &[("/spec/sidecar", json!({ "packetQueues": 3 }))],
@@ -154,7 +154,7 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
         |expression: Value| flow(json!({ "podSelector": { "matchExpressions": [expression] } }));
     run(vec![
         case(
-            "C56",
+            "a selector is required",
             &base,
             &[(
                 "/spec/bypassPods",
@@ -164,7 +164,7 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
             &["spec.bypassPods[0].podSelector: `podSelector` or `namespaceSelector` must be set"],
         ),
         case(
-            "C57",
+            "ports require TCP or UDP",
             &base,
             &[flow(json!({ "protocol": "TCP", "sourcePorts": ["8080"] }))],
             &[flow(json!({ "sourcePorts": ["8080"] }))],
@@ -173,14 +173,14 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
             ],
         ),
         case(
-            "C58",
+            "pod selector is not empty",
             &base,
             &[flow(json!({}))],
             &[flow(json!({ "podSelector": { "matchLabels": {} } }))],
             &["spec.bypassPods[0].podSelector: must name at least one label"],
         ),
         case(
-            "C59",
+            "In operator requires values",
             &base,
             &[asked(json!({ "key": "app", "operator": "Exists" }))],
             &[asked(json!({ "key": "app", "operator": "In" }))],
@@ -189,7 +189,7 @@ fn pods_that_are_met_in_clear_are_named_by_labels_and_never_all_of_them() {
             ],
         ),
         case(
-            "C43, of pods",
+            "unique flow names in bypassPods",
             &base,
             &[flow(json!({}))],
             &[(

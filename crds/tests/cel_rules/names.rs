@@ -9,7 +9,7 @@ use crate::{case, run, run_update};
 fn references_to_a_group_do_not_change() {
     for old in [security_association(), member()] {
         run_update(
-            "C25",
+            "groupRef name is immutable",
             &old,
             &old,
             &with(&old, "/spec/groupRef/name", json!("other")),
@@ -24,14 +24,14 @@ fn names_leave_room_for_what_is_made_from_them() {
     let long = "a".repeat(50);
     run(vec![
         case(
-            "C13",
+            "group name length",
             &group(),
             &[("/metadata/name", json!(longest))],
             &[("/metadata/name", json!(long))],
             &["metadata.name: name must be no more than 49 characters"],
         ),
         case(
-            "C13, form",
+            "group name format",
             &group(),
             &[("/metadata/name", json!("branch-2"))],
             &[("/metadata/name", json!("2-branch"))],
@@ -40,7 +40,7 @@ fn names_leave_room_for_what_is_made_from_them() {
             ],
         ),
         case(
-            "C48",
+            "SecurityAssociation name format",
             &security_association(),
             &[("/metadata/name", json!("a".repeat(63)))],
             &[("/metadata/name", json!("web.v2"))],
@@ -49,7 +49,7 @@ fn names_leave_room_for_what_is_made_from_them() {
             ],
         ),
         case(
-            "C49",
+            "GroupMember name length",
             &member(),
             &[("/metadata/name", json!("a".repeat(63)))],
             &[("/metadata/name", json!("a".repeat(64)))],
@@ -71,7 +71,7 @@ fn only_a_group_member_names_a_group_in_another_namespace() {
     spec.insert("authorization".to_owned(), authorization);
     run(vec![
         case(
-            "C64",
+            "SecurityAssociation references a local group",
             &security_association(),
             &[],
             &[("/spec/groupRef/namespace", json!("platform"))],
@@ -80,7 +80,7 @@ fn only_a_group_member_names_a_group_in_another_namespace() {
             ],
         ),
         case(
-            "C64, key servers",
+            "keyServersFrom references a local group",
             &guest,
             &[],
             &[("/spec/keyServersFrom/groupRef/namespace", json!("platform"))],
@@ -91,7 +91,7 @@ fn only_a_group_member_names_a_group_in_another_namespace() {
     ]);
     let old = with(&member(), "/spec/groupRef/namespace", json!("platform"));
     run_update(
-        "C25",
+        "groupRef namespace is immutable",
         &old,
         &old,
         &member(),

@@ -26,7 +26,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
     let cidr = "spec.rules[1].source: must be a CIDR without host bits, for example '10.0.0.0/8'";
     let mut cases = vec![
         case(
-            "C16",
+            "rule uses one IP family",
             &base,
             &[rule(
                 json!({ "source": "fd00::/8", "destination": "fd00::/8" }),
@@ -37,7 +37,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             ],
         ),
         case(
-            "C17",
+            "destination ports require TCP or UDP",
             &base,
             &[rule(
                 json!({ "protocol": "UDP", "destinationPorts": ["16384-32767"] }),
@@ -50,7 +50,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             ],
         ),
         case(
-            "C17, source",
+            "source ports require TCP or UDP",
             &base,
             &[rule(json!({ "protocol": "TCP", "sourcePorts": ["22"] }))],
             &[rule(json!({ "sourcePorts": ["22"] }))],
@@ -59,7 +59,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             ],
         ),
         case(
-            "C18",
+            "at least one Permit rule",
             &base,
             &[],
             &[(
@@ -69,14 +69,14 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             &["spec.rules: must contain at least one rule with `action` 'Permit'"],
         ),
         case(
-            "C19",
+            "unique rule names",
             &base,
             &[rule(json!({}))],
             &[rule(json!({ "name": "all" }))],
             &["spec.rules: rule names must be unique"],
         ),
         case(
-            "C34",
+            "protocolNumber requires protocol Any",
             &base,
             &[rule(json!({ "protocolNumber": 112 }))],
             &[rule(json!({ "protocol": "TCP", "protocolNumber": 112 }))],
@@ -85,7 +85,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             ],
         ),
         case(
-            "C42",
+            "ICMP version matches IP family",
             &base,
             &[rule(
                 json!({ "protocol": "ICMPv6", "source": "fd00::/8", "destination": "fd00::/8" }),
@@ -94,7 +94,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             &["spec.rules[1].protocol: `protocol` must be 'ICMP' for IPv4 and 'ICMPv6' for IPv6"],
         ),
         case(
-            "C67",
+            "between excludes source and destination",
             &base,
             &[rule(
                 json!({ "action": "Permit", "between": "Members", "source": null, "destination": null }),
@@ -103,7 +103,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             &["spec.rules[1]: either `source` and `destination`, or `between` must be set"],
         ),
         case(
-            "C51",
+            "rule name is a DNS label",
             &base,
             &[rule(json!({ "name": "rtp-2" }))],
             &[rule(json!({ "name": "RTP" }))],
@@ -114,7 +114,7 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
     ];
     for refused in ["10.0.0.1/8", "10.0.0.0", "10.0.0.0/33", "any"] {
         cases.push(case(
-            "C15",
+            "CIDR without host bits",
             &base,
             &[rule(json!({ "source": "10.1.0.0/16" }))],
             &[rule(json!({ "source": refused }))],
@@ -122,11 +122,11 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
         ));
     }
     for case in &mut cases {
-        if case.rule == "C15" {
+        if case.rule == "CIDR without host bits" {
             assert_eq!(
                 create(&case.refused),
                 [cidr],
-                "C15 refuses {}",
+                "should reject {}",
                 case.refused
             );
             case.refused = case.accepted.clone();
@@ -148,7 +148,7 @@ fn ports_are_numbers_or_ascending_ranges() {
         assert_eq!(
             create(&ports(accepted)),
             Vec::<String>::new(),
-            "C33 {accepted}"
+            "should accept {accepted}"
         );
     }
     for refused in ["65536", "80-79", "http", "1-2-3", "-1", "1-70000"] {
@@ -157,7 +157,7 @@ fn ports_are_numbers_or_ascending_ranges() {
             [
                 "spec.rules[0].destinationPorts[0]: must be a port or an ascending range of ports in 0-65535, for example '22' or '16384-32767'"
             ],
-            "C33 {refused}"
+            "should reject {refused}"
         );
     }
 }
@@ -180,16 +180,16 @@ fn only_ciphers_that_authenticate_are_accepted() {
         assert_eq!(
             create(&cipher(accepted)),
             Vec::<String>::new(),
-            "C20 {accepted}"
+            "should accept {accepted}"
         );
     }
     for refused in ["AES256CBC", "AES192CBC", "AES128CBC"] {
         assert_eq!(
             create(&cipher(refused)),
             [
-                "spec.transform.encryption: may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its HMAC, such as 'AES256CBC-SHA256'"
+                "spec.transform.encryption: may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which are AEAD ciphers; GDOI-only groups may use CBC with an explicit HMAC, such as 'AES256CBC-SHA256'"
             ],
-            "C20 {refused}"
+            "should reject {refused}"
         );
     }
 }
@@ -199,7 +199,7 @@ fn anti_replay_windows_fit_their_mode() {
     let base = security_association();
     run(vec![
         case(
-            "C21",
+            "windowSeconds requires TimeBased",
             &base,
             &[(
                 "/spec/antiReplay",
@@ -214,7 +214,7 @@ fn anti_replay_windows_fit_their_mode() {
             ],
         ),
         case(
-            "C21, milliseconds",
+            "windowMilliseconds requires TimeBased",
             &base,
             &[("/spec/antiReplay", json!({ "windowMilliseconds": 1500 }))],
             &[(
@@ -226,7 +226,7 @@ fn anti_replay_windows_fit_their_mode() {
             ],
         ),
         case(
-            "C41",
+            "only one window field",
             &base,
             &[("/spec/antiReplay", json!({ "mode": "Counter" }))],
             &[(

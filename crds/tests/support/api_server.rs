@@ -36,7 +36,7 @@ pub(super) fn agrees(object: &Value, old: Option<&Value>, expected: &[String]) {
             causes
                 .iter()
                 .any(|cause| cause.starts_with(field) && cause.contains(message)),
-            "the API server does not say {error:?}: {causes:?}"
+            "the API server did not report {error:?}: {causes:?}"
         );
     }
 }

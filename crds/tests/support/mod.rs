@@ -3,7 +3,7 @@
 #![allow(
     dead_code,
     unreachable_pub,
-    reason = "each test program uses its own part"
+    reason = "each test binary uses only some of the helpers"
 )]
 
 mod api_server;
@@ -99,9 +99,15 @@ fn words(result: Result<(), Vec<Violation>>) -> Vec<String> {
 /// cannot be deserialized only has to fail schema validation.
 fn agree(by_schema: &[String], by_type: Option<Vec<String>>) {
     if let Some(by_type) = by_type {
-        assert_eq!(by_schema, by_type, "the manifest and the type judge alike");
+        assert_eq!(
+            by_schema, by_type,
+            "schema validation and typed validation should agree"
+        );
     } else {
-        assert!(!by_schema.is_empty(), "what a type cannot hold is refused");
+        assert!(
+            !by_schema.is_empty(),
+            "the schema should reject an object that cannot be deserialized"
+        );
     }
 }
 

@@ -135,11 +135,11 @@ impl Component {
             if self.restarts {
                 self.start(place, records, machine)?;
             } else if !self.is_alive(records) {
-                bail!("{name} ended: {}", said());
+                bail!("{name} exited during startup: {}", said());
             }
             if start.elapsed() > limit {
                 let seconds = limit.as_secs();
-                bail!("{name} does not serve after {seconds} s: {}", said());
+                bail!("{name} is not ready after {seconds} s: {}", said());
             }
             std::thread::sleep(Duration::from_millis(100));
         }

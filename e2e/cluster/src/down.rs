@@ -39,7 +39,10 @@ pub(crate) fn remove(place: &Place) -> Result<()> {
     host::remove_groups(place)?;
     let mounts = mounts_below(place);
     if !mounts.is_empty() {
-        bail!("still mounted, so not removed: {}", mounts.join(", "));
+        bail!(
+            "cannot remove the state directory because it still contains mounts: {}",
+            mounts.join(", ")
+        );
     }
     fs::remove_dir_all(&place.state)
         .with_context(|| format!("cannot remove {}", place.state.display()))

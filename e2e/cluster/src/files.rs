@@ -23,7 +23,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<Option<T>> {
         text => text.with_context(|| cannot("read", file))?,
     };
     let value = serde_json::from_slice(&text).map(Some);
-    value.with_context(|| format!("{} is damaged", file.display()))
+    value.with_context(|| format!("cannot parse {}", file.display()))
 }
 
 pub fn write(file: &Path, content: impl AsRef<[u8]>) -> Result<()> {
@@ -40,7 +40,7 @@ pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
 
 /// Creates `directory` and any missing parents.
 pub fn make_directory(directory: &Path) -> Result<()> {
-    fs::create_dir_all(directory).with_context(|| cannot("make", directory))
+    fs::create_dir_all(directory).with_context(|| cannot("create", directory))
 }
 
 pub(crate) fn cannot(verb: &str, path: &Path) -> String {

@@ -17,10 +17,10 @@ pub(crate) const NAME: &str = "forward";
 /// Forwards connections to the API server until the process is killed.
 pub fn serve(place: &Place) -> Result<()> {
     let records = Records::read(&place.state)?;
-    let control =
-        Machine::find(&records, control::MACHINE).context("the control machine does not run")?;
+    let control = Machine::find(&records, control::MACHINE)
+        .context("the control plane machine is not running")?;
     let listener = TcpListener::bind(("127.0.0.1", place.port))
-        .with_context(|| format!("port {} of 127.0.0.1 is taken", place.port))?;
+        .with_context(|| format!("port {} of 127.0.0.1 is in use", place.port))?;
     for connection in listener.incoming() {
         let Ok(outside) = connection else { continue };
         let control = control.clone();

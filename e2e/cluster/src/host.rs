@@ -37,7 +37,9 @@ const PROGRAMS: [&str; 13] = [
 pub fn check(place: &Place) -> Result<()> {
     let mut faults = Vec::new();
     if !geteuid().is_root() {
-        faults.push("not root: the cluster makes namespaces, mounts and control groups".to_owned());
+        faults.push(
+            "not root: the cluster needs root to create namespaces, mounts and cgroups".to_owned(),
+        );
     }
     let missing: Vec<&str> = PROGRAMS
         .into_iter()
@@ -55,7 +57,7 @@ pub fn check(place: &Place) -> Result<()> {
         .collect();
     if !plugins.is_empty() {
         faults.push(format!(
-            "no network plugins {} in {NETWORK_PLUGINS}; run `xtask/setup --cluster`",
+            "CNI plugins {} not found in {NETWORK_PLUGINS}; run `xtask/setup --cluster`",
             plugins.join(", ")
         ));
     }
@@ -64,16 +66,17 @@ pub fn check(place: &Place) -> Result<()> {
     }
     if !Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables").exists() {
         faults.push(
-            "the kernel's br_netfilter is missing: Services would not work between pods of one node (modprobe br_netfilter)"
+            "the kernel's br_netfilter is missing: Services would not work between pods on the same node (modprobe br_netfilter)"
                 .to_owned(),
         );
     }
     if controllers().is_empty() {
-        faults.push("no control groups are mounted under /sys/fs/cgroup".to_owned());
+        faults.push("no cgroups are mounted under /sys/fs/cgroup".to_owned());
     }
     if place.state == Path::new("/") || place.state.parent().is_none() {
-        faults
-            .push("GETVPN_CLUSTER_DIR may not be the root directory: `down` removes it".to_owned());
+        faults.push(
+            "GETVPN_CLUSTER_DIR must not be the root directory: `down` removes it".to_owned(),
+        );
     }
     if !faults.is_empty() {
         bail!("a cluster cannot run here:\n  {}", faults.join("\n  "));
@@ -86,7 +89,7 @@ pub(crate) fn check_port(port: u16) -> Result<()> {
     TcpListener::bind(("127.0.0.1", port))
         .map(drop)
         .with_context(|| {
-            format!("port {port} of 127.0.0.1 is taken: set GETVPN_CLUSTER_PORT to a free one")
+            format!("port {port} of 127.0.0.1 is in use: set GETVPN_CLUSTER_PORT to a free port")
         })
 }
 
@@ -108,7 +111,7 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
             path = path.join(part);
             match fs::create_dir(&path) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                    return Err(error).with_context(|| format!("cannot make {}", path.display()));
+                    return Err(error).with_context(|| format!("cannot create {}", path.display()));
                 }
                 _ => {}
             }
@@ -173,7 +176,7 @@ fn remove_tree(group: &Path) -> Result<()> {
             done => return done.with_context(|| files::cannot("remove", group)),
         }
     }
-    bail!("{} is still in use", group.display())
+    bail!("cannot remove cgroup {}: still in use", group.display())
 }
 
 /// Returns the cgroup mount points: one per controller with cgroup v1, a single one with v2.

@@ -79,7 +79,10 @@ impl Image {
     /// Writes the image to an archive and returns its manifest digest.
     pub fn write(&self, file: &Path) -> Result<String> {
         let digests = write_all(std::slice::from_ref(self), file)?;
-        digests.into_iter().next().context("one image")
+        digests
+            .into_iter()
+            .next()
+            .context("the archive contains no image")
     }
 
     fn pack(&self) -> Result<Packed> {

@@ -39,7 +39,10 @@ impl std::str::FromStr for Like {
     fn from_str(text: &str) -> anyhow::Result<Self> {
         match Self::ALL.into_iter().find(|like| like.name() == text) {
             Some(like) => Ok(like),
-            None => bail!("`{text}`: it is {}", Self::ALL.map(Self::name).join(", ")),
+            None => bail!(
+                "unknown cluster flavor `{text}`; expected one of: {}",
+                Self::ALL.map(Self::name).join(", ")
+            ),
         }
     }
 }

@@ -14,7 +14,8 @@ use crate::shape::Shape;
 
 /// Loads an archive (OCI layout or `docker save`) into every node.
 pub fn load(place: &Place, archive: &Path) -> Result<()> {
-    let shape = Shape::read(place)?.context("no cluster runs: `cargo xtask cluster up`")?;
+    let shape =
+        Shape::read(place)?.context("no cluster is running; run `cargo xtask cluster up`")?;
     let records = Records::read(&place.state)?;
     std::thread::scope(|scope| {
         let loads: Vec<_> = shape
@@ -23,7 +24,8 @@ pub fn load(place: &Place, archive: &Path) -> Result<()> {
             .map(|node| {
                 let machine = Machine::find(&records, &node.name);
                 scope.spawn(move || {
-                    let machine = machine.with_context(|| format!("{} has ended", node.name))?;
+                    let machine =
+                        machine.with_context(|| format!("node {} is not running", node.name))?;
                     load_into(&machine, archive)
                 })
             })
@@ -49,7 +51,7 @@ fn load_into(machine: &Machine, archive: &Path) -> Result<()> {
         .context("cannot start nsenter")?;
     if !output.status.success() {
         bail!(
-            "{}: containerd refuses {}: {}",
+            "{}: containerd failed to import {}: {}",
             machine.name,
             archive.display(),
             String::from_utf8_lossy(&output.stderr).trim()

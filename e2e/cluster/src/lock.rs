@@ -11,7 +11,7 @@ impl Lock {
     /// Locks the cluster's state directory, so that only one command uses it at a time.
     pub(crate) fn cluster(state: &Path) -> Result<Self> {
         Self::acquire(&state.join("lock"), || {
-            println!("another command works on the cluster: waiting for it");
+            println!("waiting for another command to release the cluster lock");
         })
     }
 
@@ -40,14 +40,14 @@ mod self_tests {
     #[test]
     fn the_second_waits_until_the_first_is_done() {
         let file = std::env::temp_dir().join(format!("getvpn-lock-{}", std::process::id()));
-        let first = Lock::acquire(&file, || panic!("nobody has it")).expect("lock");
+        let first = Lock::acquire(&file, || panic!("the lock should be free")).expect("lock");
         let (told, waits) = channel();
         let path = file.clone();
         let second = std::thread::spawn(move || {
-            let lock = Lock::acquire(&path, || told.send(()).expect("told"));
+            let lock = Lock::acquire(&path, || told.send(()).expect("send"));
             lock.map(|_| std::time::Instant::now())
         });
-        waits.recv().expect("the second says that it waits");
+        waits.recv().expect("the second thread should block");
         let released = std::time::Instant::now();
         drop(first);
         let taken = second.join().expect("thread").expect("lock");

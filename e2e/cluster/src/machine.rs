@@ -65,7 +65,7 @@ impl Machine {
         let is_init =
             |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program);
         let Some(pid) = wait_for_child(starter, is_init) else {
-            bail!("the machine {name} does not start: {}", tail_of(&log, 10));
+            bail!("machine {name} failed to start: {}", tail_of(&log, 10));
         };
         let machine = Self {
             name: name.to_owned(),
@@ -109,7 +109,7 @@ impl Machine {
         // Entering a PID namespace affects only child processes, so the program runs as a child of
         // `nsenter`.
         let Some(pid) = wait_for_child(starter, |_| true) else {
-            bail!("{name} does not start: {}", tail_of(log, 10));
+            bail!("{name} failed to start: {}", tail_of(log, 10));
         };
         let process = Process::of(name, Some(&self.name), pid)
             .with_context(|| format!("{name}: {}", tail_of(log, 10)))?;
@@ -126,7 +126,7 @@ impl Machine {
                 let file = fs::File::open(&namespace)
                     .with_context(|| format!("cannot open {}", namespace.display()))?;
                 setns(file, CloneFlags::CLONE_NEWNET)
-                    .with_context(|| format!("cannot enter the network of {name}"))?;
+                    .with_context(|| format!("cannot enter the network namespace of {name}"))?;
                 act()
             });
             match inside.join() {

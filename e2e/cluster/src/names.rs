@@ -30,14 +30,14 @@ pub(crate) fn check(place: &Place, machines: &[String]) -> Result<()> {
         if !path.exists() {
             continue;
         }
-        if is_inhabited(&path).with_context(|| format!("cannot look at {}", path.display()))? {
+        if is_inhabited(&path).with_context(|| format!("cannot inspect {}", path.display()))? {
             bail!(
-                "{} is the network of another cluster of this name, which runs: give this one another name by GETVPN_CLUSTER_DIR",
+                "network namespace {} belongs to another cluster of this name that is still running; set GETVPN_CLUSTER_DIR to use a different name",
                 path.display()
             );
         }
         println!(
-            "{} was left by a cluster that has ended: removing it",
+            "removing stale network namespace {} left by a stopped cluster",
             path.display()
         );
         take(place, std::slice::from_ref(machine))?;
@@ -64,7 +64,7 @@ fn is_inhabited(path: &Path) -> io::Result<bool> {
 pub(crate) fn give(place: &Place, machine: &Machine) -> Result<()> {
     share_directory().with_context(|| format!("cannot prepare {DIRECTORY}"))?;
     let path = path(place, &machine.name);
-    File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+    File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     let (network, nothing) = (machine.network_namespace(), None::<&Path>);
     mount(Some(&network), &path, nothing, MsFlags::MS_BIND, nothing)
         .with_context(|| format!("cannot mount {}", path.display()))

@@ -82,13 +82,13 @@ impl std::str::FromStr for PodNetwork {
         let address = address.and_then(|address| address.parse::<Ipv4Addr>().ok());
         let octets = address.map(|address| address.octets());
         let Some([first, second, 0, 0]) = octets else {
-            anyhow::bail!("`{text}`: a network of 16 bits is wanted, such as 192.168.0.0/16");
+            anyhow::bail!("invalid pod network `{text}`: expected a /16, such as 192.168.0.0/16");
         };
         let prefix = [first, second];
         // Reject overlaps with the node network and the Service CIDR.
         ensure!(
             ![[10, 100], [10, 96]].contains(&prefix),
-            "{text} is taken: the cluster itself uses 10.100.0.0/24 and {SERVICES}"
+            "pod network {text} is reserved: the cluster itself uses 10.100.0.0/24 and {SERVICES}"
         );
         Ok(Self { prefix, node: None })
     }
@@ -170,7 +170,7 @@ pub(crate) fn connect_node(
         "-c",
         "echo 1 >/proc/sys/net/ipv4/ip_forward && echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables",
     ]))
-    .with_context(|| format!("{} cannot forward packets", node.name))?;
+    .with_context(|| format!("cannot enable packet forwarding on {}", node.name))?;
     Ok(())
 }
 
@@ -191,7 +191,7 @@ fn ip(machine: &Machine, arguments: &str) -> Result<()> {
     run(Command::new("nsenter")
         .args(["--net", "--target", &machine.init.pid.to_string(), "ip"])
         .args(arguments.split(' ')))
-    .with_context(|| format!("the network of {}", machine.name))?;
+    .with_context(|| format!("cannot configure the network of {}", machine.name))?;
     Ok(())
 }
 
@@ -207,7 +207,11 @@ mod tests {
         assert_eq!(node.gateway, Ipv4Addr::new(192, 168, 2, 148));
         assert_eq!(pods.to_string(), "192.168.0.0/16");
         let own = [1, 2].map(|number| Node::number(number, pods, Like::Cloud).gateway.octets()[3]);
-        assert_eq!(own, [1, 148], "nodes are as different as network plugins");
+        assert_eq!(
+            own,
+            [1, 148],
+            "default gateways should vary, as they do between CNI plugins"
+        );
         for wrong in [
             "192.168.0.0",
             "192.168.0.0/24",

@@ -1,4 +1,4 @@
-//! A node: containerd, the kubelet and kube-proxy, with what they read.
+//! Node components (containerd, kubelet and kube-proxy) and their configuration files.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,24 +16,25 @@ use crate::network::{DNS_SERVICE, Node, PodNetwork};
 use crate::place::Place;
 use crate::standard_images::PAUSE;
 
-/// Where containerd listens, inside a node.
+/// Path of containerd's socket inside a node.
 pub(crate) const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 
-/// Writes what a node's programs read.
+/// Writes a node's containerd, CNI, kubelet and kube-proxy configuration.
 pub(crate) fn write_files(place: &Place, node: &Node, pods: PodNetwork, like: Like) -> Result<()> {
     let directory = configuration(place, node);
-    // The machine has this directory as /var/lib/cni.
+    // `lib/cni` appears as `/var/lib/cni` inside the machine.
     let [networks, plugins] =
         ["net.d", "bin"].map(|name| place.machine(&node.name).join("lib/cni").join(name));
     for made in [&directory, &networks, &plugins] {
         files::make_directory(made)?;
     }
-    // Others add theirs, for this node alone.
+    // Link the CNI plugins into a per-node directory, so that plugins installed later affect only
+    // this node.
     for plugin in fs::read_dir(NETWORK_PLUGINS)?.flatten() {
         let link = plugins.join(plugin.file_name());
         if !link.exists() {
             symlink(plugin.path(), &link)
-                .with_context(|| format!("cannot make {}", link.display()))?;
+                .with_context(|| format!("cannot create {}", link.display()))?;
         }
     }
     files::write(&directory.join("containerd.toml"), containerd_settings())?;
@@ -45,7 +46,7 @@ pub(crate) fn write_files(place: &Place, node: &Node, pods: PodNetwork, like: Li
     write(directory.join("kube-proxy.yaml"), proxy)
 }
 
-/// A node's programs, in the order in which they start.
+/// Returns a node's components in startup order.
 pub(crate) fn components(place: &Place, programs: &Path, node: &Node) -> Vec<Component> {
     let directory = configuration(place, node);
     let kubeconfig = place.keys().join(format!("{}.kubeconfig", node.name));
@@ -61,7 +62,8 @@ pub(crate) fn components(place: &Place, programs: &Path, node: &Node) -> Vec<Com
             .option("--hostname-override", &node.name)
             .option("--node-ip", &node.address.to_string())
             .ready("http://127.0.0.1:10248/healthz", Duration::from_secs(30))
-            // containerd listens before it has found its containers again.
+            // The kubelet may exit at first, because containerd listens before it has recovered its
+            // containers.
             .restarted(),
     ]
 }
@@ -71,7 +73,8 @@ fn configuration(place: &Place, node: &Node) -> PathBuf {
 }
 
 fn containerd_settings() -> String {
-    // Without CAP_SYS_RESOURCE an OOM score cannot be lowered, and every sandbox would fail.
+    // Set `restrict_oom_score_adj`: lowering an OOM score needs `CAP_SYS_RESOURCE`, and without it
+    // every pod sandbox would fail to start.
     format!(
         r#"version = 2
 root = "/var/lib/containerd"
@@ -98,8 +101,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
     )
 }
 
-/// The network of a node's pods: a bridge, or a link for each; addresses from the node's own range,
-/// no translation.
+/// Returns a node's CNI configuration: the `bridge` or `ptp` plugin, addresses from the node's pod
+/// subnet, and no NAT.
 fn network(node: &Node, like: Like) -> Value {
     let mut plugin = if like.is_in_cloud() {
         json!({"type": "ptp", "ipam": {"routes": [{"dst": "0.0.0.0/0"}]}})
@@ -134,12 +137,13 @@ fn kubelet_settings(place: &Place, node: &Node) -> Value {
         "clusterDNS": [DNS_SERVICE],
         "clusterDomain": "cluster.local",
         "containerRuntimeEndpoint": format!("unix://{CONTAINERD_SOCKET}"),
-        // A full disk of a developer's machine must not evict the pods of a test.
+        // Disable disk-pressure eviction, so that a developer's full disk does not evict test pods.
         "evictionHard": {"imagefs.available": "0%", "nodefs.available": "0%", "memory.available": "100Mi"},
-        // Version 1 of control groups is accepted.
+        // Allow hosts with cgroup v1.
         "failCgroupV1": false,
         "failSwapOn": false,
-        // Images are loaded once and there is no registry to get them from again.
+        // Disable image garbage collection, because there is no registry to pull the images from
+        // again.
         "imageGCHighThresholdPercent": 100,
         "maxPods": 110,
         "oomScoreAdj": 0,
@@ -161,7 +165,7 @@ fn proxy_settings(place: &Place, node: &Node, pods: PodNetwork) -> Value {
         "clientConnection": {
             "kubeconfig": place.keys().join("kube-proxy.kubeconfig"),
         },
-        // Sizes of the connection table belong to the whole system.
+        // Leave the conntrack table size alone, because it is a host-wide setting.
         "conntrack": {"maxPerCore": 0, "min": 0},
         "oomScoreAdj": 0,
     })

@@ -1,4 +1,4 @@
-//! Where the cluster lives: one directory for its state, one for what is built once.
+//! Locations of the cluster's state directory and binary cache.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::files;
 
-/// Where the search for a free port on the loopback address begins, and how many are tried.
+/// Loopback port range that is searched for a free API server port.
 const PORTS: std::ops::Range<u16> = 16_443..16_543;
 
-/// Longest name of a cluster: it is part of names of interfaces' namespaces and control groups.
+/// Maximum length of a cluster name, which becomes part of netns and cgroup names.
 const NAME: usize = 24;
 
-/// The file that marks a directory as the state of a cluster.
+/// Metadata file that marks a directory as a cluster's state directory.
 const DESCRIPTION: &str = "cluster.json";
 
 #[derive(Deserialize)]
@@ -23,22 +23,25 @@ struct Described {
     port: u16,
 }
 
-/// Directories and port of a cluster.
+/// Directories and API server port of a test cluster.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// Everything of a running cluster: keys, data, logs, records. Removed by `down`.
+    /// State directory with the cluster's keys, data, logs and process records. Removed by `down`.
     pub state: PathBuf,
-    /// Programs and images that are built once and survive `down` and `git clean`.
+    /// Cache directory for binaries and images. Survives `down` and `git clean`.
     pub cache: PathBuf,
     /// Port of the API server on the loopback address.
     pub port: u16,
 }
 
 impl Place {
-    /// The place that the environment names: `GETVPN_CLUSTER_DIR` (default
-    /// `/var/lib/getvpn-cluster`), `GETVPN_CACHE` (default `getvpn` in the user's cache directory),
-    /// `GETVPN_CLUSTER_PORT` (default: that of the cluster that runs there, else a free one).
-    /// Fails when a variable does not hold an absolute path or a port, or no port is free.
+    /// Reads the cluster's location from environment variables:
+    ///
+    /// * `GETVPN_CLUSTER_DIR` defaults to `/var/lib/getvpn-cluster`.
+    /// * `GETVPN_CACHE` defaults to `getvpn` in the user's cache directory.
+    /// * `GETVPN_CLUSTER_PORT` defaults to the existing cluster's port, or else a free port.
+    ///
+    /// Fails if a path is not absolute, the port is invalid or no port is free.
     pub fn from_environment() -> Result<Self> {
         let state = directory("GETVPN_CLUSTER_DIR")?
             .unwrap_or_else(|| PathBuf::from("/var/lib/getvpn-cluster"));
@@ -64,19 +67,19 @@ impl Place {
         Ok(place)
     }
 
-    /// What the cluster that lives here says of itself; none when there is no cluster.
+    /// Reads `cluster.json`. Returns `None` if there is no cluster.
     pub(crate) fn description<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         files::read_json(&self.state.join(DESCRIPTION))
     }
 
-    /// Marks the directory.
+    /// Writes `cluster.json`, which marks the directory as a cluster's state directory.
     pub(crate) fn describe(&self, description: &impl Serialize) -> Result<()> {
         let file = self.state.join(DESCRIPTION);
         files::write(&file, serde_json::to_vec(description)?)
     }
 
-    /// Name of the cluster: the last part of its directory. Clusters with different names can run
-    /// side by side.
+    /// Returns the cluster name, which is the last component of the state directory. Clusters with
+    /// different names can run concurrently.
     pub fn name(&self) -> String {
         self.state
             .file_name()
@@ -84,7 +87,7 @@ impl Place {
             .unwrap_or_default()
     }
 
-    /// Kubeconfig of the cluster's administrator, for use outside of its namespaces.
+    /// Returns the path of the admin kubeconfig for use from the host.
     pub fn kubeconfig(&self) -> PathBuf {
         self.state.join("kubeconfig")
     }
@@ -93,28 +96,29 @@ impl Place {
         self.state.join("pki")
     }
 
-    /// What the programs say.
+    /// Returns the directory that holds the components' logs.
     pub fn logs(&self) -> PathBuf {
         self.state.join("logs")
     }
 
-    /// What one program says.
+    /// Returns the path of the log file for `program`.
     pub fn log(&self, program: &str) -> PathBuf {
         self.logs().join(format!("{program}.log"))
     }
 
-    /// The directory of one machine.
+    /// Returns the state directory of the machine called `name`.
     pub fn machine(&self, name: &str) -> PathBuf {
         self.state.join(name)
     }
 
-    /// The directory in the cache for what is built from `inputs`.
+    /// Returns the cache directory for the artifact `name`, keyed by a hash of `inputs`.
     pub(crate) fn cached(&self, name: &str, inputs: &[u8]) -> PathBuf {
         let short = &files::digest(inputs)[..16];
         self.cache.join("cluster").join(format!("{name}-{short}"))
     }
 
-    /// Where the programs of the cluster are described in the source tree.
+    /// Returns this crate's source directory, which holds the build inputs for the cluster
+    /// binaries.
     pub fn source() -> &'static Path {
         Path::new(env!("CARGO_MANIFEST_DIR"))
     }
@@ -125,7 +129,7 @@ fn check_name(name: &str) -> Result<()> {
         |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
     if name.is_empty() || name.len() > NAME || !name.chars().all(plain) {
         bail!(
-            "GETVPN_CLUSTER_DIR: its last part, `{name}`, is the cluster's name: 1 to {NAME} of a-z, 0-9 and -"
+            "GETVPN_CLUSTER_DIR: the last path component, `{name}`, is the cluster's name and must be 1 to {NAME} characters from a-z, 0-9 and -"
         );
     }
     Ok(())
@@ -136,7 +140,7 @@ fn free_port() -> Result<u16> {
     (first..=last)
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .with_context(|| {
-            format!("no port of 127.0.0.1 from {first} to {last} is free: set GETVPN_CLUSTER_PORT")
+            format!("no free port on 127.0.0.1 between {first} and {last}: set GETVPN_CLUSTER_PORT")
         })
 }
 

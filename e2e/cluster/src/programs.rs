@@ -1,4 +1,5 @@
-//! Kubernetes, Helm and CoreDNS: from conda-forge if possible, otherwise built from source.
+//! Installs Kubernetes, Helm and CoreDNS from conda-forge, or builds them from source as a
+//! fallback.
 
 use std::path::PathBuf;
 
@@ -14,12 +15,12 @@ use crate::source_build;
 pub enum Versions {
     #[default]
     Current,
-    /// The oldest that getvpn supports.
+    /// The oldest versions that getvpn supports.
     Oldest,
 }
 
-/// Returns the directory with the programs of the cluster at `place`, or of a default one if none
-/// runs.
+/// Returns the directory with the running cluster's binaries, or with the default versions if there
+/// is no cluster.
 pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
     #[derive(Default, Deserialize)]
     struct Described {
@@ -48,7 +49,7 @@ impl Versions {
         })
     }
 
-    /// Returns the directory in which [`Self::install`] has put the programs.
+    /// Returns the directory in which [`Self::install`] puts the binaries.
     pub fn directory(self, place: &Place) -> Result<PathBuf> {
         match self.packages().installed(place) {
             Some(directory) => Ok(directory),
@@ -56,13 +57,15 @@ impl Versions {
         }
     }
 
-    /// Installs the programs unless they are in the cache, and returns their directory.
+    /// Installs the binaries unless they are cached, and returns their directory.
     pub fn install(self, place: &Place) -> Result<PathBuf> {
         match (self.packages().install(place)?, self) {
             (Some(directory), _) => Ok(directory),
             (None, Self::Current) => source_build::build(place),
             (None, Self::Oldest) => {
-                bail!("the oldest Kubernetes comes from conda-forge: put `micromamba` on the PATH")
+                bail!(
+                    "the oldest supported Kubernetes is only available from conda-forge: put `micromamba` on the PATH"
+                )
             }
         }
     }

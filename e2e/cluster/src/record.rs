@@ -1,4 +1,4 @@
-//! Processes that the cluster started: recorded with their start time, and ended by it.
+//! Tracks cluster processes by PID and start time, so that a reused PID is never signalled.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,30 +10,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::files;
 
-/// How long a killed process may take to be gone.
+/// Timeout for a process to exit after SIGKILL.
 const END: Duration = Duration::from_secs(120);
 
-/// Name of a machine's first process.
+/// Name under which a machine's init process is recorded.
 pub(crate) const FIRST: &str = "init";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Process {
-    /// What it is: `kubelet`, or `init` for the first process of a machine.
+    /// Component name such as `kubelet`, or `init` for a machine's PID 1.
     pub name: String,
-    /// The machine it runs in; none for one that runs outside.
+    /// Machine that the process runs in, or `None` if it runs on the host.
     pub machine: Option<String>,
-    /// Process id, as seen outside of the machines.
+    /// PID in the host's PID namespace.
     pub pid: i32,
     /// Start time in clock ticks since the system started (field 22 of `/proc/PID/stat`).
     pub start_time: u64,
 }
 
 impl Process {
-    /// Records a process that runs now.
+    /// Creates a record for the running process `pid`.
     pub fn of(name: &str, machine: Option<&str>, pid: i32) -> Result<Self> {
         let record = ProcessRecord::of(pid);
-        let record = record.with_context(|| format!("{name} (process {pid}) ended at once"))?;
+        let record =
+            record.with_context(|| format!("{name} (process {pid}) exited immediately"))?;
         Ok(Self {
             name: name.to_owned(),
             machine: machine.map(str::to_owned),
@@ -49,23 +50,23 @@ impl Process {
         }
     }
 
-    /// Whether it is the first process of a machine.
+    /// Returns whether this is a machine's init process.
     pub fn is_first(&self) -> bool {
         self.name == FIRST
     }
 
-    /// Whether it runs (a zombie does not).
+    /// Returns whether the process is running and not a zombie.
     pub fn is_alive(&self) -> bool {
         self.record().is_alive()
     }
 
-    /// Sends a signal if it is still this process.
+    /// Sends `signal` unless the process has exited or its PID was reused.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let sent = self.record().signal(signal);
         sent.with_context(|| self.name.clone())
     }
 
-    /// Ends it with SIGKILL and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
         let gone = self.record().wait_gone(END);
@@ -73,7 +74,7 @@ impl Process {
     }
 }
 
-/// All processes of the cluster, kept in a file of its state directory.
+/// List of the cluster's processes, persisted in the state directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Records {
     #[serde(skip)]
@@ -82,14 +83,15 @@ pub struct Records {
 }
 
 impl Records {
-    /// Reads the records of the cluster in `state`; empty when there is none.
+    /// Reads the process table from the directory `state`. Returns an empty table if there is no
+    /// cluster.
     pub fn read(state: &Path) -> Result<Self> {
         let file = state.join("processes.json");
         let records = files::read_json(&file)?.unwrap_or_default();
         Ok(Self { file, ..records })
     }
 
-    /// The last recorded process of that name in that machine.
+    /// Returns the most recently recorded process called `name` in `machine`.
     pub fn find(&self, name: &str, machine: Option<&str>) -> Option<&Process> {
         self.processes
             .iter()
@@ -101,7 +103,7 @@ impl Records {
         &self.processes
     }
 
-    /// Adds a process in place of an earlier one of the same name, and writes the file.
+    /// Adds `process`, replacing any record with the same name and machine, and saves the table.
     pub fn put(&mut self, process: Process) -> Result<()> {
         self.processes
             .retain(|old| old.name != process.name || old.machine != process.machine);

@@ -1,4 +1,4 @@
-//! What a cluster consists of: remembered in its state directory, so that every command agrees.
+//! Cluster topology, saved in the state directory so that all commands use the same settings.
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use crate::place::Place;
 use crate::programs::Versions;
 use crate::{control, node};
 
-/// What a cluster is like.
+/// Settings that a cluster was created with, such as its node count and pod network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     pub nodes: u8,
@@ -18,7 +18,7 @@ pub struct Shape {
     pub port: u16,
     #[serde(default)]
     pub pods: PodNetwork,
-    /// What else makes it different.
+    /// Kind of deployment that the cluster imitates.
     #[serde(default)]
     pub like: Like,
     #[serde(default)]
@@ -26,7 +26,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The shape of the cluster at a place; none when there is no cluster.
+    /// Reads the saved topology. Returns `None` if there is no cluster.
     pub fn read(place: &Place) -> Result<Option<Self>> {
         place.description()
     }
@@ -37,14 +37,14 @@ impl Shape {
             .collect()
     }
 
-    /// Names of all machines.
+    /// Returns the names of the control plane machine and all nodes.
     pub fn machines(self) -> Vec<String> {
         std::iter::once(control::MACHINE.to_owned())
             .chain(self.nodes().into_iter().map(|node| node.name))
             .collect()
     }
 
-    /// Every program, in the order in which they start.
+    /// Returns all cluster components in startup order.
     pub(crate) fn components(self, place: &Place) -> Result<Vec<Component>> {
         let programs = self.versions.directory(place)?;
         let mut all = control::components(place, &programs, self.pods, self.like);

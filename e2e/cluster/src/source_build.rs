@@ -1,9 +1,8 @@
-//! Builds Kubernetes, Helm and CoreDNS from one Go module, for machines without conda-forge.
+//! Builds Kubernetes, Helm and CoreDNS from source on hosts without conda-forge.
 //!
-//! One module, because most of what the three are made of is the same: with versions of its own
-//! each would compile it again. The name of the cached directory is a hash of everything that
-//! decides what comes out: `go.mod`, `go.sum`, our source and the flags. Two builders at once are
-//! kept apart by a lock.
+//! The three projects are built from one Go module, so that their many shared dependencies are
+//! compiled only once. The cache directory is named after a hash of the build inputs: `go.mod`,
+//! `go.sum`, the local source and the flags. A file lock serializes concurrent builds.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -20,20 +19,19 @@ use crate::lock::Lock;
 use crate::place::Place;
 use processes::{find, run, tail};
 
-/// Version of Kubernetes, as in `go.mod`.
+/// Kubernetes version. Must match `go.mod`.
 pub(crate) const KUBERNETES: &str = "v1.34.4";
 
-/// The oldest Go that the module builds with (its `go` line).
+/// Minimum Go version, from the `go` directive in `go.mod`.
 const GO: (u32, u32) = (1, 25);
 
-/// How often a build says how far it is.
+/// Interval between build progress messages.
 const REPORT: Duration = Duration::from_secs(20);
 
-/// What everything is built from.
+/// Source files that are hashed into the cache key.
 const SOURCES: &[&str] = &["go.mod", "go.sum", "coredns/main.go"];
 
-/// The packages that give the programs: those of the cluster itself, kubectl, names in the cluster,
-/// and what installs charts.
+/// Go packages to build: the Kubernetes components, kubectl, CoreDNS and Helm.
 const PACKAGES: &[&str] = &[
     "k8s.io/kubernetes/cmd/kube-apiserver",
     "k8s.io/kubernetes/cmd/kube-controller-manager",
@@ -45,7 +43,7 @@ const PACKAGES: &[&str] = &[
     "helm.sh/helm/v4/cmd/helm",
 ];
 
-/// Where the programs are, or will be, in the cache.
+/// Returns the cache directory for the built binaries, which may not exist yet.
 pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
     let mut inputs = Vec::new();
     for name in SOURCES {
@@ -58,8 +56,10 @@ pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
     Ok(place.cached("programs", &inputs))
 }
 
-/// Builds the programs unless they are in the cache; answers their directory.
-/// Fails when Go is missing or too old, or the build fails: with the end of what Go said.
+/// Builds the binaries unless they are cached, and returns their directory.
+///
+/// Fails if Go is missing or too old. If the build fails, the error includes the tail of Go's
+/// output.
 pub(crate) fn build(place: &Place) -> Result<PathBuf> {
     let directory = directory(place)?;
     if is_whole(&directory) {
@@ -69,7 +69,7 @@ pub(crate) fn build(place: &Place) -> Result<PathBuf> {
     let parent = place.cache.join("cluster");
     files::make_directory(&parent)?;
     let _lock = Lock::acquire(&parent.join("programs.lock"), || {
-        println!("another process builds Kubernetes: waiting for it");
+        println!("waiting for another process to finish building Kubernetes");
     })?;
     if is_whole(&directory) {
         return Ok(directory);
@@ -81,7 +81,7 @@ pub(crate) fn build(place: &Place) -> Result<PathBuf> {
     fs::create_dir_all(&part)?;
     compile(&go, &part)?;
     fs::rename(&part, &directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     Ok(directory)
 }
 
@@ -95,17 +95,17 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
     let start = Instant::now();
     let names: Vec<&str> = PACKAGES.iter().map(|package| program_of(package)).collect();
     println!(
-        "Kubernetes: building {} (once; ten to twenty minutes of two cores)",
+        "Kubernetes: building {} (needed once; takes 10 to 20 minutes on two cores)",
         names.join(", ")
     );
     run(settings(Command::new(go).args(["mod", "download"])))
-        .context("the Go modules cannot be downloaded")?;
+        .context("cannot download the Go modules")?;
     let list = run(settings(
         Command::new(go).args(["list", "-deps"]).args(PACKAGES),
     ))?;
     let total = list.lines().count();
     println!(
-        "Kubernetes: modules are here after {} s; {total} packages to compile",
+        "Kubernetes: downloaded modules in {} s; {total} packages to compile",
         start.elapsed().as_secs()
     );
     let mut child = settings(
@@ -114,7 +114,8 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
             .arg(format!("{}/", into.display()))
             .args(PACKAGES),
     )
-    // A build that is killed leaves its temporary files where the next one clears up.
+    // Keep temporary files in the staging directory, so that the next build removes them if this
+    // build is killed.
     .env("GOTMPDIR", into)
     .stdin(Stdio::null())
     .stdout(Stdio::null())
@@ -153,7 +154,7 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
         .and_then(|reader| reader.join().ok())
         .unwrap_or_default();
     if !status.success() {
-        bail!("Kubernetes does not build:\n{}", tail(&said, 20));
+        bail!("failed to build Kubernetes:\n{}", tail(&said, 20));
     }
     println!("Kubernetes: built in {} s", start.elapsed().as_secs());
     Ok(())
@@ -172,8 +173,8 @@ fn linker_flags() -> String {
             " -X {package}.gitVersion={KUBERNETES} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
         ));
     }
-    // Without these helm takes a cluster that it does not ask for an old one, and refuses our
-    // chart.
+    // Without these values, helm assumes an old Kubernetes version when offline and rejects the
+    // getvpn chart.
     for name in [
         "internal/version.kubeClientVersion",
         "pkg/chart/common.k8sVersion",
@@ -186,7 +187,7 @@ fn linker_flags() -> String {
     flags
 }
 
-/// Static programs whose bytes do not depend on where they were built.
+/// Configures a `go` command to build static, reproducible binaries.
 fn settings(command: &mut Command) -> &mut Command {
     command
         .current_dir(Place::source())
@@ -195,7 +196,7 @@ fn settings(command: &mut Command) -> &mut Command {
         .env("GOWORK", "off")
 }
 
-/// The program that a package gives.
+/// Returns the name of the binary that a Go package builds.
 fn program_of(package: &str) -> &str {
     package.rsplit('/').next().unwrap_or(package)
 }
@@ -211,11 +212,15 @@ fn go() -> Result<PathBuf> {
     let said = run(Command::new(&go).args(["env", "GOVERSION"]))?;
     match version(&said) {
         Some(found) if found >= GO => Ok(go),
-        _ => bail!("{} is {}. {remedy}", go.display(), said.trim()),
+        _ => bail!(
+            "{} has unsupported version {}. {remedy}",
+            go.display(),
+            said.trim()
+        ),
     }
 }
 
-/// Major and minor number of `go1.26.8`.
+/// Parses the major and minor version from a string such as `go1.26.8`.
 fn version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.trim().strip_prefix("go")?.split('.');
     let mut next = || {

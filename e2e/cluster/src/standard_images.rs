@@ -1,4 +1,4 @@
-//! Images that every cluster needs: the pause program of sandboxes, and CoreDNS.
+//! Builds the images that every cluster needs: pause and CoreDNS.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,17 +12,17 @@ use crate::place::Place;
 use crate::tar::{Entry, Tree};
 use processes::run;
 
-/// The image of sandboxes.
+/// Reference of the pod sandbox image.
 pub(crate) const PAUSE: &str = "docker.io/getvpn/pause:1";
-/// The image of the name service.
+/// Reference of the CoreDNS image.
 pub(crate) const COREDNS: &str = "docker.io/getvpn/coredns:1";
 
-/// Source of the pause program.
+/// C source of the pause binary.
 const PAUSE_SOURCE: &str = include_str!("../pause.c");
-/// A user without rights.
+/// Unprivileged UID and GID that the containers run as.
 const NOBODY: &str = "65532:65532";
 
-/// Builds the pause program unless it is in the cache; answers its file.
+/// Builds the pause binary unless it is cached, and returns its path.
 pub(crate) fn pause_program(place: &Place) -> Result<PathBuf> {
     let directory = place.cached("pause", PAUSE_SOURCE.as_bytes());
     let program = directory.join("pause");
@@ -35,12 +35,12 @@ pub(crate) fn pause_program(place: &Place) -> Result<PathBuf> {
         .args(["-Os", "-static", "-s", "-o"])
         .arg(&part)
         .arg(Place::source().join("pause.c")))
-    .context("the pause program does not build")?;
+    .context("failed to build the pause binary")?;
     fs::rename(&part, &program)?;
     Ok(program)
 }
 
-/// Packs both images; answers their files.
+/// Writes the pause and CoreDNS image archives and returns their paths.
 pub(crate) fn pack(place: &Place, pause: &Path, coredns: &Path) -> Result<Vec<PathBuf>> {
     let images = place.state.join("images");
     [(PAUSE, "pause", pause), (COREDNS, "coredns", coredns)]

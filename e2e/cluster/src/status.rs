@@ -1,4 +1,4 @@
-//! What runs.
+//! Reports the status of the cluster's processes, nodes and pods.
 
 use std::fmt::Write;
 
@@ -11,7 +11,8 @@ use crate::shape::Shape;
 use crate::{forward, volumes};
 use processes::run;
 
-/// A page for people, and whether every program runs; none when there is no cluster.
+/// Returns a human-readable status report and whether all components are running, or `None` if
+/// there is no cluster.
 pub fn status(place: &Place) -> Result<Option<(String, bool)>> {
     let Some(shape) = Shape::read(place)? else {
         return Ok(None);

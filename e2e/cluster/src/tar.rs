@@ -1,5 +1,5 @@
-//! Archives whose bytes depend on nothing but their content: entries in the order of their names,
-//! every time zero, owner root (POSIX.1-1988 `ustar`).
+//! Reproducible tar archives (POSIX.1-1988 `ustar`). Entries are sorted by name, owned by root and
+//! have zero timestamps.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -9,7 +9,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::EntryType;
 
-/// What lies at a path.
+/// A directory, file or symlink in a tar archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     /// A directory with its permission bits.
@@ -19,10 +19,10 @@ pub enum Entry {
     Link(String),
 }
 
-/// Paths (relative, without `./`) and what lies there. Directories above a path need not be named.
+/// Archive entries by relative path, without a leading `./`. Parent directories may be omitted.
 pub type Tree = BTreeMap<String, Entry>;
 
-/// Packs a tree.
+/// Serializes `tree` as a tar archive.
 pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
     let mut all: Tree = BTreeMap::new();
     for (path, entry) in tree {
@@ -69,7 +69,7 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
     Ok(archive.into_inner()?)
 }
 
-/// The content as `gzip` compresses it, without a time.
+/// Compresses `content` with `gzip`, omitting the timestamp.
 pub fn compressed(content: &[u8]) -> Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(content)?;
@@ -136,7 +136,7 @@ mod self_tests {
         assert!(lines.iter().any(|line| line.ends_with(&long)), "{list}");
         let usr = lines.iter().position(|line| line.ends_with(" usr/"));
         let tool = lines.iter().position(|line| line.ends_with("usr/bin/tool"));
-        assert!(usr.expect("made") < tool.expect("packed"));
+        assert!(usr.expect("implicit parent directory") < tool.expect("packed"));
     }
 
     #[test]

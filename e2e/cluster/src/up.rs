@@ -1,4 +1,4 @@
-//! Brings a cluster up: what runs is left alone, what is missing is started.
+//! Starts a cluster. Components that are already running are left untouched.
 
 use std::fs;
 use std::path::PathBuf;
@@ -22,33 +22,35 @@ use crate::{
 };
 use processes::{run, run_with_input, tail_of};
 
-/// What every cluster holds from the start.
+/// Manifests applied to every new cluster.
 const BASE: &str = include_str!("../manifests/base.yaml");
-/// How long the forwarder may take.
+/// Timeout for the API server port forwarder to start listening.
 const FORWARD: Duration = Duration::from_secs(60);
 
-/// How a cluster is brought up.
+/// Options for starting a cluster.
 #[derive(Debug)]
 pub struct UpOptions {
     /// Number of nodes, from 1 to 9.
     pub nodes: u8,
-    /// Addresses of pods; those of the cluster that runs, unless others are asked for.
+    /// Pod network. If `None`, a running cluster keeps its current pod network.
     pub pods: Option<PodNetwork>,
-    /// What else makes it different; as the cluster that runs, unless something is asked for.
+    /// Cluster flavor. If `None`, a running cluster keeps its current flavor.
     pub like: Option<Like>,
-    /// Versions of a new cluster. One that runs keeps its own.
+    /// Kubernetes and Helm versions for a new cluster. A running cluster keeps its versions.
     pub versions: Versions,
-    /// A program and arguments that, with `forward` or `volumes` added, call [`forward::serve`] or
-    /// [`volumes::serve`] for the place in their environment.
+    /// Command line for the helper processes. With `forward` or `volumes` appended, it must call
+    /// [`forward::serve`] or [`volumes::serve`] for the cluster named by its environment variables.
     pub helper: Vec<PathBuf>,
 }
 
-/// Brings the cluster up; repeated, it starts only what is missing.
-/// Errors: What is missing on this machine, or which program does not serve and what it said.
+/// Starts the cluster, or only its missing components if it is already running.
+///
+/// The error lists missing host prerequisites, or names the component that failed and includes its
+/// log tail.
 pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     host::check(place)?;
     if !(1..=9).contains(&options.nodes) {
-        bail!("{} nodes: from 1 to 9 are possible", options.nodes);
+        bail!("invalid node count {}: must be from 1 to 9", options.nodes);
     }
     options.versions.install(place)?;
     let pause = standard_images::pause_program(place)?;
@@ -68,8 +70,9 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
             .iter()
             .all(|name| Machine::find(&records, name).is_some());
         if whole {
-            let refuse =
-                |which: String| bail!("a cluster {which} runs: `cargo xtask cluster down` first");
+            let refuse = |which: String| {
+                bail!("a cluster {which} is already running; run `cargo xtask cluster down` first")
+            };
             if old.nodes != shape.nodes {
                 return refuse(format!("of {} nodes", old.nodes));
             }
@@ -77,14 +80,14 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
                 return refuse(format!("with pods in {}", old.pods));
             }
             if options.like.is_some_and(|like| like != old.like) {
-                return refuse(format!("of the kind `{}`", old.like.name()));
+                return refuse(format!("of flavor `{}`", old.like.name()));
             }
             if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
                 return refuse("of a newer version".to_owned());
             }
             (shape.pods, shape.like, shape.versions) = (old.pods, old.like, old.versions);
         } else {
-            println!("an earlier cluster has ended: removing what it left");
+            println!("removing the leftovers of a stopped cluster");
             down::remove(place)?;
             lock = own_directory(place)?;
         }
@@ -94,7 +97,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     if Machine::find(&records, control::MACHINE).is_none() {
         prepare(place, shape)?;
         machines(place, &mut records, shape)?;
-        said(start, "machines and certificates are made");
+        said(start, "created machines and certificates");
     }
     forwarder(place, &mut records, options)?;
     for name in shape.machines() {
@@ -115,19 +118,20 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
         .args(["--namespace", "kube-system", "rollout", "status"])
         .args(["deployment/coredns", "--timeout=400s"]))?;
     helper(place, &mut records, options, volumes::NAME)?;
-    said(start, "names are served");
+    said(start, "cluster DNS is ready");
     drop(lock);
     Ok(())
 }
 
-/// Downloads or builds everything that is cached.
+/// Downloads or builds the cluster binaries to fill the cache.
 pub fn build(place: &Place, versions: Versions) -> Result<()> {
     versions.install(place)?;
     standard_images::pause_program(place)?;
     Ok(())
 }
 
-/// Makes the state directory, or makes sure that it is one; one command at a time works in it.
+/// Creates and locks the state directory. Fails if it already contains files that do not belong to
+/// a cluster.
 fn own_directory(place: &Place) -> Result<Lock> {
     let state = &place.state;
     let foreign = state.exists()
@@ -138,7 +142,7 @@ fn own_directory(place: &Place) -> Result<Lock> {
             .is_some();
     if foreign {
         bail!(
-            "{} holds files that are not a cluster's: set GETVPN_CLUSTER_DIR to another directory",
+            "{} contains files that do not belong to a cluster: set GETVPN_CLUSTER_DIR to another directory",
             state.display()
         );
     }
@@ -182,16 +186,18 @@ fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> 
     Ok(machine)
 }
 
-/// Cuts the power of a node, calls `meanwhile`, and starts the node again with what is on its disk.
-/// Returns when its kubelet runs.
+/// Simulates a power failure: kills a node, calls `while_down`, then restarts the node from its
+/// disk state. Returns once the kubelet is running.
 pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()> {
     let _lock = own_directory(place)?;
-    let shape = Shape::read(place)?.context("no cluster runs")?;
+    let shape = Shape::read(place)?.context("no cluster is running")?;
     let nodes = shape.nodes();
     let node = nodes.iter().find(|node| node.name == name);
     let node = node.with_context(|| format!("there is no node {name}"))?;
     let mut records = Records::read(&place.state)?;
-    let running = |name| Machine::find(&records, name).with_context(|| format!("{name} has ended"));
+    let running = |name| {
+        Machine::find(&records, name).with_context(|| format!("machine {name} is not running"))
+    };
     let control = running(control::MACHINE)?;
     unplug_node(&control, node)?;
     running(name)?.init.kill()?;
@@ -201,7 +207,8 @@ pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()>
     programs_of(place, &mut records, shape, name, Instant::now())
 }
 
-/// Starts a helper outside of the machines unless it runs; answers whether it was started.
+/// Starts a helper process on the host unless it is already running. Returns whether it was
+/// started.
 fn helper(place: &Place, records: &mut Records, options: &UpOptions, name: &str) -> Result<bool> {
     if records.find(name, None).is_some_and(Process::is_alive) {
         return Ok(false);
@@ -209,7 +216,7 @@ fn helper(place: &Place, records: &mut Records, options: &UpOptions, name: &str)
     let (program, arguments) = options
         .helper
         .split_first()
-        .context("no program was named for the helpers")?;
+        .context("the helper command is empty")?;
     let mut command = Command::new("setsid");
     command
         .arg(program)
@@ -232,7 +239,7 @@ fn forwarder(place: &Place, records: &mut Records, options: &UpOptions) -> Resul
         if Instant::now() > deadline {
             let log = place.log(forward::NAME);
             bail!(
-                "the way to the API server does not open: {}\n{}",
+                "timed out waiting for the API server port forwarder: {}\n{}",
                 log.display(),
                 tail_of(&log, 5)
             );
@@ -249,13 +256,14 @@ fn programs_of(
     name: &str,
     start: Instant,
 ) -> Result<()> {
-    let machine = Machine::find(records, name).with_context(|| format!("{name} has ended"))?;
+    let machine =
+        Machine::find(records, name).with_context(|| format!("machine {name} is not running"))?;
     for component in shape.components(place)? {
         if component.machine == name {
             let started = component.start(place, records, &machine)?;
             component.wait(place, records, &machine)?;
             if started {
-                said(start, &format!("{} runs", component.log_name()));
+                said(start, &format!("{} is running", component.log_name()));
             }
         }
     }

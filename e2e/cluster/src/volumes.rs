@@ -1,8 +1,8 @@
-//! Volumes on demand: a directory per claim, on the node that the scheduler chose.
+//! Dynamic volume provisioner that creates one directory per claim, on the node chosen by the
+//! scheduler.
 //!
-//! Kubernetes has no such provisioner of its own that honours `fsGroup`. This one follows claims
-//! and volumes by watches of kubectl, makes `local` volumes, and removes them when their claims are
-//! gone.
+//! Kubernetes has no built-in equivalent that honours `fsGroup`. This provisioner watches claims
+//! and volumes through kubectl, creates `local` volumes and deletes them once they are released.
 
 use std::fs;
 use std::io::{self, BufReader};
@@ -18,21 +18,22 @@ use crate::kubectl::kubectl;
 use crate::place::Place;
 use processes::{run, run_with_input};
 
-/// Name in the records and of the log.
+/// Name of the provisioner's process record and log file.
 pub(crate) const NAME: &str = "volumes";
 
-/// The classes and the provisioner, as in `manifests/base.yaml`.
+/// StorageClasses served by this provisioner. Must match `manifests/base.yaml`, as must
+/// `PROVISIONER`.
 const CLASSES: [&str; 2] = ["getvpn-local", "getvpn-local-expandable"];
 const PROVISIONER: &str = "cluster.getvpn.dev/local";
 
-/// How long a watch that ended is left alone, and what could not be done.
+/// Delay before restarting a watch or retrying a failed operation.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often something is tried. A claim that got no volume would wait for ever: nothing tells of
-/// it again.
+/// Maximum attempts per watch event. Retries are needed because a claim that failed to get a volume
+/// produces no further event.
 const TRIES: u32 = 20;
 
-/// Serves until it is killed. Errors: never: what goes wrong is written to the log and tried again
-/// with the next change or watch.
+/// Runs the provisioner until the process is killed. Errors are logged and retried on the next
+/// event or watch, never returned.
 pub fn serve(place: &Place) -> Result<()> {
     std::thread::scope(|scope| {
         scope.spawn(|| follow(place, "persistentvolumeclaims", look_after));
@@ -41,7 +42,8 @@ pub fn serve(place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Calls `act` with every object of a kind as it is and whenever it changes, for ever.
+/// Calls `handler` for each existing object of `kind` and on every change, restarting the watch
+/// whenever it stops.
 fn follow(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) {
     loop {
         if let Err(error) = watch(place, kind, act) {
@@ -58,9 +60,12 @@ fn watch(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) -> Re
         .stdout(Stdio::piped())
         .spawn()
         .context("cannot start kubectl")?;
-    let output = child.stdout.take().context("kubectl has no output")?;
+    let output = child
+        .stdout
+        .take()
+        .context("cannot open kubectl's stdout")?;
     for object in serde_json::Deserializer::from_reader(BufReader::new(output)).into_iter() {
-        let object: Value = object.context("kubectl wrote no JSON")?;
+        let object: Value = object.context("cannot parse kubectl's output as JSON")?;
         for _ in 0..TRIES {
             let Err(error) = act(place, &object) else {
                 break;
@@ -73,7 +78,7 @@ fn watch(place: &Place, kind: &str, act: fn(&Place, &Value) -> Result<()>) -> Re
     Ok(())
 }
 
-/// Gives a claim what it asks for.
+/// Provisions or expands the volume for `claim`.
 fn look_after(place: &Place, claim: &Value) -> Result<()> {
     match larger(claim) {
         Some(size) => grow(place, claim, size),
@@ -81,15 +86,15 @@ fn look_after(place: &Place, claim: &Value) -> Result<()> {
     }
 }
 
-/// The size that a claim with a volume wants instead of the one it has. The API server lets it ask
-/// only when its class allows that.
+/// Returns the requested size of a bound claim if it differs from the current capacity. The API
+/// server has already checked that the StorageClass allows expansion.
 fn larger(claim: &Value) -> Option<&str> {
     let size = claim["spec"]["resources"]["requests"]["storage"].as_str()?;
     let has = claim["status"]["capacity"]["storage"].as_str()?;
     (is_of_ours(claim) && claim["status"]["phase"] == "Bound" && size != has).then_some(size)
 }
 
-/// A directory has no size: it is enough to say the new one.
+/// Expands a volume. A directory has no size limit, so only the recorded capacity needs updating.
 fn grow(place: &Place, claim: &Value, size: &str) -> Result<()> {
     let (volume, meta) = (text(&claim["spec"]["volumeName"]), &claim["metadata"]);
     let capacity = json!({ "capacity": { "storage": size } });
@@ -112,24 +117,25 @@ fn is_of_ours(claim: &Value) -> bool {
     class.is_some_and(|class| CLASSES.contains(&class))
 }
 
-/// Makes the volume of a claim that waits for one.
+/// Creates the PersistentVolume for a pending claim.
 fn provide(place: &Place, claim: &Value) -> Result<()> {
     let Some(volume) = volume_for(place, claim) else {
         return Ok(());
     };
     let directory = directory(place, text(&volume["metadata"]["name"]));
-    make(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
+    make(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     match run_with_input(
         kubectl(place)?.args(["create", "--validate=false", "-f", "-"]),
         &volume.to_string(),
     ) {
-        // The claim changed again before it was bound.
+        // An earlier event for this unbound claim already created the volume.
         Err(error) if format!("{error:#}").contains("AlreadyExists") => Ok(()),
         other => Ok(other.map(drop)?),
     }
 }
 
-/// A directory that is there already may be in use: its mode is that of the pod's `fsGroup` then.
+/// Creates a volume's directory. An existing directory keeps its mode, which may have been set for
+/// a pod's `fsGroup`.
 fn make(directory: &Path) -> io::Result<()> {
     if let Some(parent) = directory.parent() {
         fs::create_dir_all(parent)?;
@@ -141,7 +147,8 @@ fn make(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// The volume that a claim waits for; none when it is not ours, has one, or has no node yet.
+/// Builds the PersistentVolume for a pending claim. Returns `None` if the claim uses another
+/// StorageClass, is bound, is being deleted or has no node yet.
 fn volume_for(place: &Place, claim: &Value) -> Option<Value> {
     let (meta, spec) = (&claim["metadata"], &claim["spec"]);
     let node = meta["annotations"]["volume.kubernetes.io/selected-node"].as_str()?;
@@ -180,7 +187,7 @@ fn volume_for(place: &Place, claim: &Value) -> Option<Value> {
     }))
 }
 
-/// Removes a volume whose claim is gone.
+/// Deletes a released volume and its directory.
 fn reclaim(place: &Place, volume: &Value) -> Result<()> {
     if !is_free(volume) {
         return Ok(());
@@ -204,7 +211,7 @@ fn is_free(volume: &Value) -> bool {
         && volume["status"]["phase"] == "Released"
         && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
         && meta["deletionTimestamp"].is_null()
-        // The name becomes a path.
+        // Validate the name, because it is used as a path component.
         && meta["name"]
             .as_str()
             .is_some_and(|name| name.starts_with("pvc-") && !name.contains('/'))

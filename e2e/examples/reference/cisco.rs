@@ -6,10 +6,12 @@ use kubectl_getvpn::cli::cisco::EQUIVALENTS;
 
 pub(crate) fn page() -> String {
     let mut text = String::from(
-        "<!-- Generated from the command line's definition by `cargo xtask generate`. Do not edit. -->\n\n\
-         # Commands, by the names they have on Cisco routers\n\n\
-         What is typed there on a router, is typed here where `kubectl` is.\n\n\
-         | Cisco IOS | here | |\n|---|---|---|\n",
+        "<!-- Generated from the command line's definition by `cargo xtask generate`. Do not \
+         edit. -->\n\n\
+         # Equivalents of Cisco IOS commands\n\n\
+         Run these commands on a machine that has `kubectl`.\n\n\
+         | Cisco IOS | here | |\n\
+         |---|---|---|\n",
     );
     for known in EQUIVALENTS {
         let _ = writeln!(
@@ -19,8 +21,9 @@ pub(crate) fn page() -> String {
         );
     }
     text.push_str(
-        "\nConfigurations of key servers and members become resources with \
-         `kubectl getvpn import cisco-ios FILE`.\n",
+        "\n\
+         To convert key server and member configurations to resources, run `kubectl getvpn import \
+         cisco-ios FILE`.\n",
     );
     text
 }

@@ -9,30 +9,34 @@ use runtime::message::Message;
 const ABSENT: &[(&str, &str)] = &[
     (
         "`GDOI_ON_OFF`, `GM_CM_ATTACH`, `GM_CM_DETACH`, `UNREGISTERED_INTERFACE`",
-        "There is no crypto map that an interface could be without: a member protects its interfaces from its start to its end.",
+        "There is no crypto map to attach or detach. A member protects its interfaces for as long as it runs.",
     ),
     (
         "`GM_ACL_MERGE`, `GM_ACL_PERMIT`",
-        "The list of a member only frees flows. The resource refuses a permit, so there is none to find when lists are merged.",
+        "A member's local ACL can only exempt flows from encryption. The resource rejects permit rules, so merging the ACLs cannot encounter one.",
     ),
     (
         "`cgmGdoiGmNoIpSecFlows`, `GM_NO_IPSEC_FLOWS`",
-        "A member has no table of flows that could be full. That it has no key for a packet is `keys_expired` and `packets_dropped`.",
+        "A member has no flow table that could fill up. A missing key for a packet is reported as `keys_expired` and `packets_dropped`.",
     ),
 ];
 
 pub(crate) fn page() -> String {
     let mut text = String::from(
-        "<!-- Generated from the programs' lists of events by `cargo xtask generate`. Do not edit. -->\n\n\
+        "<!-- Generated from the programs' lists of events by `cargo xtask generate`. Do not \
+         edit. -->\n\n\
          # Events and messages\n\n\
-         Every event is a line in the log of the program that it happened to. The field `code` of the line is the word below; it \
-         does not change. Metrics count the events by the label `code`, also those whose line the log leaves out: \
-         `getvpn_keyserver_events_total`, `getvpn_member_events_total` and `getvpn_operator_events_total`. The operator's are \
-         Events of Kubernetes too, with the code as their reason. Those of key servers and members stay in log and metrics: many \
-         tell of one packet or one attempt, which anybody can cause, and would bury the Events that somebody looks for. The last \
-         column names the condition or Event that sums them up.\n\n\
-         Names like `GM_REGSTER` are those of log messages on Cisco routers, names like `cgmGdoiGmRegister` those of \
-         notifications of CISCO-GDOI-MIB. A word in brackets behind one is what a field of the line then says.\n",
+         Each event is logged by the process in which it occurs. The `code` field of the log line \
+         holds the stable code listed below. These metrics count events by the `code` label, \
+         including events whose log line is suppressed: `getvpn_keyserver_events_total`, \
+         `getvpn_member_events_total` and `getvpn_operator_events_total`. Operator events are also \
+         recorded as Kubernetes Events, with the code as the reason. Key server and member events \
+         appear only in logs and metrics. Many of them concern a single packet or attempt that \
+         anyone can trigger, and would drown out important Events. The last column names the \
+         condition or Event that summarizes them.\n\n\
+         Names like `GM_REGSTER` are Cisco router log messages. Names like `cgmGdoiGmRegister` are \
+         CISCO-GDOI-MIB notifications. A word in brackets after a name is the corresponding value \
+         of a field in the log line.\n",
     );
     for (title, messages) in [
         ("Key server", keyserver::messages::ALL),

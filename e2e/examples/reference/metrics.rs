@@ -7,12 +7,15 @@ use e2e_exposition::{self as exposition, Metric};
 
 pub(crate) fn page() -> Result<String> {
     let mut text = String::from(
-        "<!-- Generated from what the programs publish by `cargo xtask generate`. Do not edit. -->\n\n\
+        "<!-- Generated from what the programs publish by `cargo xtask generate`. Do not edit. \
+         -->\n\n\
          # Metrics\n\n\
-         Every program answers `/metrics`, next to `/livez` and `/readyz`: in the OpenMetrics format to readers that \
-         ask for it, as Prometheus does, and in its classic text format to all others. Values are in base units. Labels come from closed lists; `group` is the name of a group at a key server, and its number at \
-         a member, and `peer` is the name of another key server. Prometheus adds `namespace`, `pod` and `job`; the chart's PodMonitor adds `key_servers`, the group \
-         that has the key servers.\n",
+         Every component serves `/metrics`, `/livez` and `/readyz`. Clients that request \
+         OpenMetrics, as Prometheus does, receive that format. Other clients receive the classic \
+         Prometheus text format. Values are in base units. Label values come from bounded sets. \
+         `group` is the group name on a key server and the group ID on a member. `peer` is the \
+         name of another key server. Prometheus adds `namespace`, `pod` and `job`; the chart's \
+         PodMonitor adds `key_servers`, the group that owns the key servers.\n",
     );
     for (title, metrics) in [
         ("Key server", exposition::key_server()?),

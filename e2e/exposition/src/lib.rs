@@ -128,18 +128,22 @@ fn parse(text: &str) -> Result<Metrics> {
     let mut families: BTreeMap<String, Metric> = BTreeMap::new();
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
-            let (name, help) = help.split_once(' ').context("HELP without a text")?;
+            let (name, help) = help
+                .split_once(' ')
+                .context("HELP line has no description")?;
             current = name.to_owned();
             let family = families.entry(current.clone()).or_default();
             family.help = help.trim_end_matches('.').to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = kind.split_once(' ').context("TYPE without a kind")?;
+            let (name, kind) = kind
+                .split_once(' ')
+                .context("TYPE line has no metric type")?;
             let family = families.get_mut(name).context("TYPE without HELP")?;
             family.kind = kind.to_owned();
         } else if !line.starts_with('#') {
             let family = families
                 .get_mut(&current)
-                .context("a sample before its family")?;
+                .context("sample precedes the HELP line of its metric family")?;
             let (name, labels) = sample(line);
             family.series.insert(name);
             family

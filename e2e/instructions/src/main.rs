@@ -35,10 +35,10 @@ fn main() -> ExitCode {
                 (None, _) => usage(&format!(
                     "no case is named {name:?}; see `instructions list`"
                 )),
-                (_, Err(_)) => usage(&format!("{times:?} is not a number of repetitions")),
+                (_, Err(_)) => usage(&format!("{times:?} is not a valid iteration count")),
             }
         }
-        _ => usage("expected `list`, `time`, or a case and a number of repetitions"),
+        _ => usage("expected `list`, `time`, or a case name and an iteration count"),
     }
 }
 

@@ -194,7 +194,7 @@ impl World {
             while let Some(event) = server.poll_event() {
                 if let responder::Event::Registration { handle, .. } = event {
                     let accepted = server.accept(now, handle, grant(), entropy);
-                    accepted.expect("an open request");
+                    accepted.expect("registration request is pending");
                 }
             }
             while let Some(datagram) = server.poll_transmit() {
@@ -221,14 +221,15 @@ fn first_message() -> Box<dyn FnMut()> {
     let datagrams = World::new(KeyExchangeChoice::X25519).register();
     let first = datagrams.into_iter().next().expect("a datagram");
     Box::new(move || {
-        black_box(Message::parse(black_box(&first)).expect("ours"));
+        black_box(Message::parse(black_box(&first)).expect("generated message parses"));
     })
 }
 
 fn group_policy() -> Box<dyn FnMut()> {
-    let chain = Chain::write(&[Payload::GroupSecurityAssociation(policy(8))]).expect("fits");
+    let chain = Chain::write(&[Payload::GroupSecurityAssociation(policy(8))])
+        .expect("policy fits in a payload");
     Box::new(move || {
-        black_box(black_box(&chain).parse().expect("ours"));
+        black_box(black_box(&chain).parse().expect("generated payload parses"));
     })
 }
 

@@ -102,7 +102,7 @@ impl Primary {
     fn ask(&mut self, request: AdminRequest) {
         self.server
             .handle_admin(self.now, request, &mut self.entropy)
-            .expect("taken");
+            .expect("admin request is accepted");
         self.settle();
     }
 
@@ -201,7 +201,7 @@ impl Primary {
             key_encryption_key: false,
         });
         self.wait(PAUSE);
-        assert!(self.datagrams > before, "a rekey was sent");
+        assert!(self.datagrams > before, "no rekey was sent");
     }
 }
 

@@ -116,7 +116,7 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
             group: 0,
             association: number,
             family: Family::V4,
-            key: KeyMaterial::new(Algorithm::Aes256Gcm, &[key; 36]).expect("36 octets"),
+            key: KeyMaterial::new(Algorithm::Aes256Gcm, &[key; 36]).expect("36 bytes"),
             sender_id_bits: 24,
             sender_ids: vec![SenderId(sender)],
             volume: None,
@@ -149,7 +149,8 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
 /// Installs the keys and rules for the member with Sender-ID `sender`.
 fn install(features: Features, sender: u32, now: Instant, ciphers: &dyn AeadProvider) -> Installed {
     let plane = plane(&features, sender, now);
-    Installed::new(&plane, 1, LINK_MTU, &mut Registry::default(), ciphers).expect("sound")
+    Installed::new(&plane, 1, LINK_MTU, &mut Registry::default(), ciphers)
+        .expect("data plane is valid")
 }
 
 /// A carrier that discards all packets.
@@ -204,7 +205,8 @@ fn read(train: bool) -> Vec<u8> {
         checksum_start: 20,
         checksum_offset: if train { 16 } else { 6 },
     };
-    let length = u16::try_from(20 + usize::from(transport) + payload).expect("short");
+    let length =
+        u16::try_from(20 + usize::from(transport) + payload).expect("packet length fits in u16");
     let mut packet = vec![0x45, 0];
     packet.extend(length.to_be_bytes());
     packet.extend([0, 7, 0x40, 0, 64, protocol, 0, 0]);

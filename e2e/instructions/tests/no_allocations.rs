@@ -1,5 +1,5 @@
 //! Checks that the packet path does not allocate once a flow is cached.
-#![allow(unsafe_code, reason = "an allocator cannot be written without")]
+#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -51,7 +51,7 @@ struct Key(LessSafeKey);
 
 impl AeadProvider for Ring {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
-        let key = UnboundKey::new(&AES_256_GCM, key.key()).expect("32 octets");
+        let key = UnboundKey::new(&AES_256_GCM, key.key()).expect("32 bytes");
         Box::new(Key(LessSafeKey::new(key)))
     }
 
@@ -69,7 +69,7 @@ impl PacketAead for Key {
                 Aad::from(*associated),
                 text,
             )
-            .expect("short");
+            .expect("payload is within the AES-GCM length limit");
         let mut icv = [0; ICV];
         icv.copy_from_slice(tag.as_ref());
         icv
@@ -108,13 +108,13 @@ fn the_counter_counts() {
 #[test]
 fn sealing_allocates_nothing() {
     for train in [false, true] {
-        assert_eq!(allocations(sealing(ALL, train, &Ring)), 0, "train: {train}");
+        assert_eq!(allocations(sealing(ALL, train, &Ring)), 0, "GSO: {train}");
     }
 }
 
 #[test]
 fn a_packet_passes_from_tun_to_tun_without_an_allocation() {
     for train in [false, true] {
-        assert_eq!(allocations(passing(ALL, train, &Ring)), 0, "train: {train}");
+        assert_eq!(allocations(passing(ALL, train, &Ring)), 0, "GSO: {train}");
     }
 }

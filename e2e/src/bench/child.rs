@@ -23,6 +23,6 @@ pub(super) fn run(command: &mut Command, limit: Duration, shutdown: &Shutdown) -
             return Some("interrupted".to_owned());
         }
         let late = Instant::now() > deadline;
-        late.then(|| format!("not done after {} s", limit.as_secs()))
+        late.then(|| format!("timed out after {} s", limit.as_secs()))
     })?)
 }

@@ -88,7 +88,11 @@ impl Daemons {
             go_on(shutdown)?;
             let ended = self.running.iter_mut().any(Daemon::has_ended);
             if ended || Instant::now() > deadline {
-                let why = if ended { "a daemon ended" } else { "too late" };
+                let why = if ended {
+                    "a daemon exited"
+                } else {
+                    "timed out"
+                };
                 bail!("{what}: {why}: {error:#}\n{}", self.said());
             }
             std::thread::sleep(PAUSE);

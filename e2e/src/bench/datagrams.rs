@@ -52,14 +52,16 @@ pub(super) fn send(
     rate: Option<f64>,
 ) -> Result<Trial> {
     let far = socket_in(FAR.namespace, PORT)?;
-    setsockopt(&far, sockopt::RcvBufForce, &RECEIVE_BUFFER).context("receive buffer")?;
+    setsockopt(&far, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+        .context("failed to set the receive buffer size")?;
     far.set_read_timeout(Some(Duration::from_millis(50)))?;
     let socket = socket_in(NEAR.namespace, 0)?;
-    setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER).context("send buffer")?;
+    setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER)
+        .context("failed to set the send buffer size")?;
     if let [only] = to {
         socket
             .connect(SocketAddr::from((*only, PORT)))
-            .with_context(|| format!("connect to {only}"))?;
+            .with_context(|| format!("failed to connect to {only}"))?;
     }
     let received = AtomicU64::new(0);
     let receive = |stop: &AtomicBool| count(&far, &received, stop);
@@ -94,7 +96,7 @@ pub(super) fn without_loss(
 /// ephemeral port.
 pub(super) fn socket_in(name: &str, port: u16) -> Result<UdpSocket> {
     let bound = namespace::inside(name, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))))?;
-    bound.with_context(|| format!("UDP port {port} in {name}"))
+    bound.with_context(|| format!("failed to bind UDP port {port} in {name}"))
 }
 
 fn pace(
@@ -144,7 +146,7 @@ fn pace(
             // The batch was not sent, because the queue is full or an earlier datagram caused an
             // ICMP error. Retry.
             Err(Errno::ENOBUFS | Errno::EAGAIN | Errno::EINTR | Errno::ECONNREFUSED) => {}
-            Err(error) => return Err(error).context("send"),
+            Err(error) => return Err(error).context("sendmmsg failed"),
         }
     }
 }
@@ -190,7 +192,7 @@ fn count(socket: &UdpSocket, received: &AtomicU64, stop: &AtomicBool) -> Result<
                 received.fetch_add(taken.count() as u64, Ordering::Relaxed);
             }
             Err(Errno::EAGAIN | Errno::EINTR) => {}
-            Err(error) => return Err(error).context("receive"),
+            Err(error) => return Err(error).context("recvmmsg failed"),
         }
     }
     Ok(())

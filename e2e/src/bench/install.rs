@@ -93,8 +93,12 @@ impl Peer {
 fn packaged(packages: &[&str], shutdown: &Shutdown) -> Result<Installed> {
     debian(packages, shutdown)?;
     let name = packages[0];
-    let program =
-        find(name).with_context(|| format!("{name} is not in {}", packages.join(", ")))?;
+    let program = find(name).with_context(|| {
+        format!(
+            "binary {name} not found after installing {}",
+            packages.join(", ")
+        )
+    })?;
     let version = package_version(name, shutdown)?;
     Ok(Installed {
         program,
@@ -170,7 +174,7 @@ fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Resu
     let directory = place(&format!("{name}-{version}"))?;
     let file = directory.join("bin").join(program);
     if !file.is_file() {
-        eprintln!("bench: building the crate {name} {version} (some minutes)");
+        eprintln!("bench: building the crate {name} {version} (takes a few minutes)");
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
         command
             .args(["install", "--locked", "--quiet", "--version", version])
@@ -189,7 +193,7 @@ fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Resu
 
 fn present(file: PathBuf) -> Result<PathBuf> {
     if !file.is_file() {
-        bail!("the build made no {}", file.display());
+        bail!("the build did not produce {}", file.display());
     }
     Ok(file)
 }

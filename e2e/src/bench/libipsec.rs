@@ -39,18 +39,18 @@ pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
             run_directory.display(),
             program.display()
         );
-        let settings = settings.to_str().context("a path of letters")?;
+        let settings = settings.to_str().context("path is not valid UTF-8")?;
         let environment = [("STRONGSWAN_CONF", settings)];
         daemons.start(end, Path::new("sh"), &["-c", &script], &environment)?;
     }
     for (end, _) in ENDS {
         let file = directory.join(format!("{}.swanctl", end.letter));
-        daemons.wait_for("charon's control socket", shutdown, || {
-            let file = file.to_str().context("a path of letters")?;
+        daemons.wait_for("waiting for charon's control socket", shutdown, || {
+            let file = file.to_str().context("path is not valid UTF-8")?;
             swanctl(end, &directory, &["--load-all", "--file", file], shutdown)
         })?;
     }
-    daemons.wait_for("the IPsec SAs", shutdown, || {
+    daemons.wait_for("waiting for the IPsec SAs", shutdown, || {
         let arguments = ["--initiate", "--child", "all", "--timeout", "8"];
         swanctl(&NEAR, &directory, &arguments, shutdown)
     })?;

@@ -21,14 +21,16 @@ const LIMIT: Duration = Duration::from_secs(10);
 const GOODBYE: Duration = Duration::from_secs(5);
 
 /// An exclusive lock on the benchmark namespaces, released on drop.
-pub(super) struct Turn(#[expect(dead_code, reason = "held, not read")] Flock<File>);
+pub(super) struct Turn(
+    #[expect(dead_code, reason = "the lock is only held until drop")] Flock<File>,
+);
 
 impl Turn {
     /// Acquires the lock and removes any namespaces and processes left by a killed benchmark.
     pub(super) fn take() -> Result<Self> {
         let file = File::create(LOCK).context(LOCK)?;
         let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
-            bail!("another benchmark runs on this machine ({LOCK} is locked)");
+            bail!("another benchmark is running on this machine ({LOCK} is locked)");
         };
         sweep();
         Ok(Self(lock))
@@ -99,7 +101,7 @@ fn sweep() {
     }
     for name in &names {
         if let Err(error) = namespace::delete(name) {
-            eprintln!("the namespace {name} could not be removed: {error}");
+            eprintln!("failed to remove namespace {name}: {error}");
         }
     }
 }

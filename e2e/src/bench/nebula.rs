@@ -33,7 +33,7 @@ pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
     for (end, other) in ENDS {
         let text = configuration(end, other, &directory);
         let file = daemons.write(&format!("{}.yaml", end.letter), &text)?;
-        let file = file.to_str().context("a path of letters")?;
+        let file = file.to_str().context("path is not valid UTF-8")?;
         daemons.start(end, program, &["-config", file], &[])?;
     }
     Ok(daemons)

@@ -34,7 +34,10 @@ pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
              -keyout {letter}.key -out {letter}.pem"
         ))?;
         let told = openssl(format!("x509 -in {letter}.pem -noout -fingerprint -sha256"))?;
-        let (_, fingerprint) = told.trim().split_once('=').context("a fingerprint")?;
+        let (_, fingerprint) = told
+            .trim()
+            .split_once('=')
+            .context("openssl printed no certificate fingerprint")?;
         fingerprints.push(fingerprint.to_owned());
     }
     let roles = ["--tls-client", "--tls-server --dh none"];

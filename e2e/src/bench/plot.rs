@@ -211,7 +211,7 @@ mod self_tests {
     fn open(text: &str) -> Vec<String> {
         let mut open: Vec<String> = Vec::new();
         for part in text.split('<').skip(1) {
-            let (tag, content) = part.split_once('>').expect("a tag ends");
+            let (tag, content) = part.split_once('>').expect("tag has a closing bracket");
             assert_eq!(tag.matches('"').count() % 2, 0, "{tag}");
             assert!(!content.contains('>'), "{content}");
             if let Some(name) = tag.strip_prefix('/') {

@@ -51,8 +51,8 @@ impl Members {
             .env("ENCAPSULATION", encapsulation)
             .env("PACKET_QUEUES", queues.to_string());
         let told = run(&mut command, LIMIT, shutdown)?;
-        (members.ids, members.destination) =
-            read(&told).with_context(|| format!("product-up.sh says {told:?}"))?;
+        (members.ids, members.destination) = read(&told)
+            .with_context(|| format!("unexpected output from product-up.sh: {told:?}"))?;
         members.restart(programs, shutdown)?;
         Ok(members)
     }
@@ -63,7 +63,7 @@ impl Members {
         let mut command = script("restart");
         let told = run(command.env("GETVPN_BIN_DIR", programs), LIMIT, shutdown)?;
         let (ids, begun) = read::<u64>(&told)
-            .with_context(|| format!("product-up.sh says {told:?} of a restart"))?;
+            .with_context(|| format!("unexpected output from product-up.sh restart: {told:?}"))?;
         if let (Some(near), [new]) = (self.ids.first_mut(), ids.as_slice()) {
             *near = *new;
         }
@@ -79,7 +79,7 @@ impl Drop for Members {
         // Use a shutdown signal that never fires, because cleanup must also run after an interrupt.
         let (_trigger, never) = Shutdown::manual();
         if let Err(error) = run(&mut script("down"), LIMIT, &never) {
-            eprintln!("the members could not be taken down: {error:#}");
+            eprintln!("failed to stop the members: {error:#}");
         }
     }
 }

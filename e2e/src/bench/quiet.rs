@@ -97,7 +97,7 @@ mod self_tests {
     #[test]
     fn a_process_counts_with_its_ended_children() {
         let stat = "17 (a) b (c) S 4 17 17 0 -1 4194560 9 0 0 0 150 25 7 3 20 0 1 0 5 0 0";
-        let process = Stat::parse(stat).expect("it is whole");
+        let process = Stat::parse(stat).expect("stat line is complete");
         assert_eq!((process.parent, process.processor.as_millis()), (4, 1850));
         assert!(Stat::parse("17 (a) S 1").is_none());
     }

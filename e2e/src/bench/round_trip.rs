@@ -31,7 +31,7 @@ pub(super) fn measure(to: Ipv4Addr, count: usize) -> Result<Times> {
         connect(asking, to)?;
         ask(asking, count)
     })?;
-    ensure!(!times.is_empty(), "no datagram came back from {to}");
+    ensure!(!times.is_empty(), "no UDP echo received from {to}");
     Ok(Times::new(times))
 }
 
@@ -46,7 +46,7 @@ pub(super) fn first_answer(
     with_answers(RETRY, |asking| {
         loop {
             go_on(shutdown)?;
-            ensure!(start.elapsed() < limit, "no datagram came back from {to}");
+            ensure!(start.elapsed() < limit, "no UDP echo received from {to}");
             // Until the path is up, connecting or sending may fail, and datagrams may be lost.
             let sent = connect(asking, to).is_ok() && asking.send(&[0; SMALL]).is_ok();
             if sent && asking.recv(&mut [0; SMALL]).is_ok() {
@@ -61,7 +61,7 @@ pub(super) fn first_answer(
 
 fn connect(asking: &UdpSocket, to: Ipv4Addr) -> Result<()> {
     let connected = asking.connect(SocketAddr::from((to, PORT)));
-    connected.with_context(|| format!("connect to {to}"))
+    connected.with_context(|| format!("failed to connect to {to}"))
 }
 
 /// Runs an echo server at the server endpoint and calls `run_client` with a client socket whose
@@ -72,7 +72,7 @@ fn with_answers<T>(patience: Duration, act: impl FnOnce(&UdpSocket) -> Result<T>
     let asking = socket_in(NEAR.namespace, 0)?;
     asking.set_read_timeout(Some(patience))?;
     let serve = |stop: &AtomicBool| answer(&answering, stop);
-    beside("the answering end", serve, || act(&asking))
+    beside("the echo server", serve, || act(&asking))
 }
 
 fn answer(socket: &UdpSocket, stop: &AtomicBool) -> Result<()> {
@@ -83,7 +83,7 @@ fn answer(socket: &UdpSocket, stop: &AtomicBool) -> Result<()> {
                 socket.send_to(&datagram[..length], from)?;
             }
             Err(error) if is_late(&error) => {}
-            Err(error) => return Err(error).context("the answering end"),
+            Err(error) => return Err(error).context("echo server failed to receive"),
         }
     }
     Ok(())
@@ -116,7 +116,7 @@ fn answered(socket: &UdpSocket, datagram: &[u8]) -> Result<bool> {
             Ok(length) if answer[..length] == *datagram => return Ok(true),
             Ok(_) => {}
             Err(error) if is_late(&error) => return Ok(false),
-            Err(error) => return Err(error).context("the asking end"),
+            Err(error) => return Err(error).context("echo client failed to receive"),
         }
     }
 }

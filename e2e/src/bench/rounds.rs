@@ -171,7 +171,9 @@ fn sample(
         // Skip data paths with overlay addresses, because they do not route the fan-out subnet.
         Load::FloodToMany if to != FAR.outer => Ok(Vec::new()),
         Load::FloodToMany => {
-            let (network, _) = MANY.split_once('/').context("a network")?;
+            let (network, _) = MANY
+                .split_once('/')
+                .context("fan-out subnet is not in CIDR notation")?;
             let first = u32::from(network.parse::<Ipv4Addr>()?) + 1;
             let all: Vec<_> = (first..first + DESTINATIONS).map(Ipv4Addr::from).collect();
             let trial = datagrams::send(&all, SMALL, effort.flood, None)?;

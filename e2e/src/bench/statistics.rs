@@ -185,7 +185,7 @@ pub(super) mod self_tests {
             worst: 1.5,
         };
         assert_eq!(of(Measure::TcpOne), Some(wanted));
-        let slow = of(Measure::RoundTrip).expect("both have it");
+        let slow = of(Measure::RoundTrip).expect("both paths measured the RTT");
         assert_eq!(slow.worst, 1.5);
         assert!((slow.medians - 100.0 / 180.0).abs() < 1e-9);
     }

@@ -62,9 +62,9 @@ pub(super) fn measure(
     let before = Usage::of(daemons)?;
     let told = run(&mut command, limit, shutdown)?;
     let spent = Usage::of(daemons)?.processor - before.processor;
-    let told = serde_json::from_str(&told).context("the report of iperf3")?;
-    let (rate, gigabits) = carried(&told, streams).context("iperf3 reports no received octets")?;
-    ensure!(gigabits > 0.0, "iperf3 carried nothing");
+    let told = serde_json::from_str(&told).context("failed to parse the iperf3 report")?;
+    let (rate, gigabits) = carried(&told, streams).context("iperf3 reports no received bytes")?;
+    ensure!(gigabits > 0.0, "iperf3 transferred no data");
     Ok(Flow {
         rate,
         processor: (!daemons.is_empty()).then(|| spent.as_secs_f64() / gigabits),
@@ -84,7 +84,11 @@ pub(super) fn beside<T>(
     // Wait for two connections: the `iperf3` control connection and the data stream.
     wait_for_sockets(&server, ESTABLISHED, 2, shutdown)?;
     let outcome = act()?;
-    ensure!(!client.has_ended(), "iperf3 ended: {}", client.said());
+    ensure!(
+        !client.has_ended(),
+        "iperf3 exited early: {}",
+        client.said()
+    );
     Ok(outcome)
 }
 

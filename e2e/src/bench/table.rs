@@ -34,7 +34,7 @@ pub fn table(rounds: &Rounds, missing: &[Missing]) -> String {
     let (largest, disturbed, all) = rounds.disturbance();
     let _ = writeln!(
         text,
-        "\nOthers took at most {:.0} % of the processors during a sample, and more than 10 % in {disturbed} of {all} samples.",
+        "\nUnrelated processes used at most {:.0} % of the CPUs during a sample, and more than 10 % in {disturbed} of {all} samples.",
         largest * 100.0
     );
     text

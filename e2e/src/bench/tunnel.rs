@@ -72,7 +72,7 @@ impl Tunnel {
             DataPath::GetvpnRaw => Self::Ours(ours("Raw", 1)?),
             DataPath::GetvpnTwoQueues => Self::Ours(ours("Udp", 2)?),
             DataPath::Peer(peer) => {
-                let program = &installed.context("it is not installed")?.program;
+                let program = &installed.context("the VPN is not installed")?.program;
                 Self::Theirs(match peer {
                     Peer::WireguardGo | Peer::Boringtun | Peer::Gotatun => {
                         wireguard::up(peer, program, shutdown)?
@@ -117,9 +117,11 @@ impl Tunnel {
             match answer {
                 Ok(text) if text.contains(" 0% packet loss") => return Ok(()),
                 Err(error) if Instant::now() > deadline => {
-                    return Err(error).context("it carries no packets");
+                    return Err(error).context("ping through the tunnel failed");
                 }
-                Ok(text) if Instant::now() > deadline => anyhow::bail!("it loses packets: {text}"),
+                Ok(text) if Instant::now() > deadline => {
+                    anyhow::bail!("ping through the tunnel lost packets: {text}")
+                }
                 Ok(_) | Err(_) => {}
             }
         }

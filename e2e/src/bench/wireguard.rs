@@ -75,8 +75,11 @@ fn configure(
 ) -> Result<()> {
     let device = device(end);
     let key = daemons.directory().join(key_name(end));
-    daemons.wait_for("the WireGuard device", shutdown, || {
-        ensure!(socket(end).exists(), "no control socket");
+    daemons.wait_for("waiting for the WireGuard device", shutdown, || {
+        ensure!(
+            socket(end).exists(),
+            "the WireGuard control socket does not exist"
+        );
         let mut command = inside(end.namespace, "wg");
         command
             .args(["set", &device, "private-key"])
@@ -92,7 +95,8 @@ fn configure(
         format!("link set {device} mtu {MTU} up"),
         format!("route add {}/32 dev {device}", other.inner),
     ] {
-        ip(end.namespace, &arguments, shutdown).context("the WireGuard device")?;
+        ip(end.namespace, &arguments, shutdown)
+            .context("failed to configure the WireGuard device")?;
     }
     Ok(())
 }

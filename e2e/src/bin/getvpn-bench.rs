@@ -27,7 +27,7 @@ use testbed::progress::Progress;
 /// namespaces.
 #[derive(Parser)]
 #[command(
-    after_help = "Exit codes: 0 everything was measured, 1 error, 2 usage, 3 something could not be measured: the table says what."
+    after_help = "Exit codes: 0 everything was measured, 1 error, 2 usage, 3 some measurements failed (listed below the table)."
 )]
 struct Arguments {
     /// Also measure all supported third-party VPNs, installing any that are missing
@@ -67,7 +67,7 @@ async fn main() -> ExitCode {
 /// succeeded.
 fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("the benchmark makes network namespaces: run it as root");
+        bail!("the benchmark creates network namespaces: run it as root");
     }
     let (paths, missing) = paths(arguments, shutdown)?;
     let (rounds, effort) = if arguments.quick {
@@ -120,7 +120,7 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
             Ok(installed) => paths.push((path, Some(installed))),
             Err(error) => {
                 let why = format!("{error:#}");
-                eprintln!("bench: {path} cannot be installed: {why}");
+                eprintln!("bench: failed to install {path}: {why}");
                 missing.push(Missing { path, why });
             }
         }

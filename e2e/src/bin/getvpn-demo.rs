@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         .and_then(|()| run_until_interrupted(file));
     user_namespace::release();
     if matches!(outcome, Ok(false)) {
-        eprintln!("error: the demo lost packets or saw something unencrypted: see the table");
+        eprintln!("error: the demo lost packets or captured unencrypted traffic: see the table");
     }
     e2e::program::exit_code(outcome)
 }
@@ -50,7 +50,7 @@ async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
     let mut interrupted = shutdown.clone();
     tokio::spawn(async move {
         interrupted.wait().await;
-        eprintln!("\ninterrupted: the lab is taken down after this step");
+        eprintln!("\ninterrupted: the lab will shut down after this step");
     });
     tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
 }
@@ -110,7 +110,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     let takeover = killed.elapsed();
     go_on()?;
     rig.rekey_and_wait(&RekeyRequest::default())
-        .context("a rekey by the new primary")?;
+        .context("the new primary failed to rekey")?;
     go_on()?;
     rig.heal(&primary)?;
     let loss = traffic.stop()?;

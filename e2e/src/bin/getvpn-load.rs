@@ -26,7 +26,7 @@ use runtime::shutdown::Shutdown;
 /// Measures key servers under the load of simulated members.
 #[derive(Parser)]
 #[command(
-    after_help = "Members and key servers share this machine's processors: a rate holds for both ends together.\n\nExit codes: 0 every member registered and was rekeyed, 1 error, 2 usage, 3 some were not."
+    after_help = "Members and key servers share this machine's CPUs, so each rate includes the cost of both sides.\n\nExit codes: 0 every member registered and was rekeyed, 1 error, 2 usage, 3 some members failed to register or rekey."
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -177,7 +177,8 @@ impl ForeignArguments {
         for index in 0..members {
             let name = credentials::member_name(index);
             let own = known.iter().find(|entry| entry.identity.value == name);
-            let own = own.with_context(|| format!("{}: no key of {name}", path.display()))?;
+            let own =
+                own.with_context(|| format!("{}: no pre-shared key for {name}", path.display()))?;
             keys.push(own.key.to_vec());
         }
         Ok(Some(Foreign {
@@ -228,7 +229,7 @@ async fn run(command: &Command) -> Result<bool> {
                 Some(foreign) => {
                     ensure!(
                         plan.authentication == Method::PreSharedKey,
-                        "with --key-server members use pre-shared keys"
+                        "--key-server requires pre-shared key authentication"
                     );
                     registrations::run_at(&plan, foreign).await?
                 }

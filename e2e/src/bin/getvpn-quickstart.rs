@@ -11,7 +11,7 @@ use testbed::progress::Progress;
 fn main() -> ExitCode {
     let outcome = run();
     if matches!(outcome, Ok(false)) {
-        eprintln!("error: packets between members were seen unencrypted");
+        eprintln!("error: captured unencrypted packets between members");
     }
     e2e::program::exit_code(outcome)
 }
@@ -28,7 +28,7 @@ fn run() -> Result<bool> {
         println!("unencrypted: {example}");
     }
     println!(
-        "\nIt keeps running. Look around:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl getvpn status -n shop\n  kubectl getvpn connectivity-test -n shop\n  kubectl -n front logs deployment/web -f\n\n`cargo xtask cluster down` removes the cluster."
+        "\nThe application is still running. To explore it:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl getvpn status -n shop\n  kubectl getvpn connectivity-test -n shop\n  kubectl -n front logs deployment/web -f\n\n`cargo xtask cluster down` removes the cluster."
     );
     Ok(report.after.clear == 0)
 }

@@ -91,7 +91,9 @@ impl ApiClient {
     /// Applies an object with server-side apply, rejecting unknown fields.
     pub(super) fn apply(&self, namespace: &str, object: &Value) -> Result<()> {
         let api = self.api(Some(namespace), kind_of(object))?;
-        let name = object["metadata"]["name"].as_str().context("no name")?;
+        let name = object["metadata"]["name"]
+            .as_str()
+            .context("object has no metadata.name")?;
         let params = PatchParams::apply("getvpn-tests")
             .force()
             .validation_strict();
@@ -120,10 +122,12 @@ impl ApiClient {
         let params = AttachParams::default().container(container);
         self.runtime.block_on(async {
             let mut process = pods.exec(pod, program.iter().copied(), &params).await?;
-            let status = process.take_status().context("no status")?;
+            let status = process
+                .take_status()
+                .context("exec session has no status channel")?;
             let (output, errors, status) =
                 tokio::join!(read(process.stdout()), read(process.stderr()), status);
-            let status = status.context("the connection closed before the program exited")?;
+            let status = status.context("the connection closed before the command exited")?;
             ensure!(
                 status.status.as_deref() == Some("Success"),
                 "{} in {pod}: {}: {}",
@@ -156,7 +160,7 @@ pub(super) fn kind_of(object: &Value) -> &str {
 
 async fn read(stream: Option<impl AsyncRead + Unpin>) -> Result<String> {
     let mut text = String::new();
-    let mut stream = stream.context("no stream")?;
+    let mut stream = stream.context("exec output stream is not attached")?;
     stream.read_to_string(&mut text).await?;
     Ok(text)
 }

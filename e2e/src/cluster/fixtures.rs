@@ -115,7 +115,9 @@ impl<'a> Namespace<'a> {
     /// own status.
     pub fn registrations(&self, pod: &str) -> Result<u64> {
         let state = self.member_state(pod)?;
-        let groups = state["groups"].as_array().context("no groups")?;
+        let groups = state["groups"]
+            .as_array()
+            .context("member status has no groups")?;
         Ok(groups
             .iter()
             .filter_map(|group| group["registrations"].as_u64())

@@ -15,7 +15,7 @@ use super::Cluster;
 pub fn ip(pod: &Value) -> Result<IpAddr> {
     let text = pod["status"]["podIP"]
         .as_str()
-        .with_context(|| format!("{} has no address", pod["metadata"]["name"]))?;
+        .with_context(|| format!("{} has no pod IP", pod["metadata"]["name"]))?;
     Ok(text.parse()?)
 }
 
@@ -24,7 +24,7 @@ pub fn ip(pod: &Value) -> Result<IpAddr> {
 /// Processes are found by the pod UID in their cgroup path. Newer processes may be exec probes,
 /// which can exit at any time.
 pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
-    let uid = pod["metadata"]["uid"].as_str().context("no uid")?;
+    let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
     let mark = format!("pod{uid}");
     let mut found: Vec<ProcessRecord> = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -68,10 +68,10 @@ impl PodNetwork {
         fs::create_dir_all("/run/netns")?;
         // Remove any stale mount left by a killed test.
         forget(&path);
-        File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let (network, nothing) = (format!("/proc/{process}/ns/net"), None::<&str>);
         mount(Some(&*network), &path, nothing, MsFlags::MS_BIND, nothing)
-            .with_context(|| format!("cannot name the network of {pod}"))?;
+            .with_context(|| format!("cannot bind-mount the network namespace of {pod}"))?;
         Ok(Self { name, path })
     }
 }

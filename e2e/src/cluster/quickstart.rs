@@ -146,7 +146,7 @@ impl<'a> Quickstart<'a> {
         let [[namespace, kind, client], [.., server]] = self
             .workloads
             .first_chunk()
-            .context("no client and server")?;
+            .context("the example needs a client and a server workload")?;
         let responses = || -> Result<usize> {
             let log = cluster.kubectl(&[
                 "-n",

@@ -87,7 +87,7 @@ impl ClusterWatch {
             let ((), dropped) = capture.finish()?;
             ensure!(
                 dropped == 0,
-                "the capture had no room for {dropped} packets"
+                "the capture buffer overflowed and dropped {dropped} packets"
             );
         }
         Ok(lock(&self.judge).seen.clone())

@@ -63,7 +63,8 @@ pub fn shared(keys: &[Vec<u8>]) -> Vec<Credentials> {
 
 /// Issues a certificate for each of `count` members, in parallel on all CPUs.
 pub fn certificates(authority: &Authority, count: usize) -> Result<Vec<Credentials>> {
-    let trusted = runtime::pem::certificates(authority.certificate().as_bytes(), "the authority")?;
+    let trusted =
+        runtime::pem::certificates(authority.certificate().as_bytes(), "the CA certificate")?;
     let anchors = Arc::new(TrustAnchors::new(trusted.iter().map(|it| it.to_vec()))?);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let share = count.div_ceil(threads).max(1);
@@ -80,7 +81,7 @@ pub fn certificates(authority: &Authority, count: usize) -> Result<Vec<Credentia
         for thread in running {
             let part = thread
                 .join()
-                .map_err(|_| anyhow!("a thread that makes certificates has ended"))?;
+                .map_err(|_| anyhow!("a certificate generation thread panicked"))?;
             made.extend(part?);
         }
         Ok(made)

@@ -196,7 +196,7 @@ fn member_process(network: &PodNetwork) -> Result<u32> {
     Ok(ids
         .lines()
         .find(is_member)
-        .context("a pod has no member")?
+        .context("no gm-sidecar process found in the pod")?
         .parse()?)
 }
 

@@ -78,8 +78,14 @@ impl Fleet {
     /// Creates the members without starting their registration.
     pub async fn new(orders: Orders) -> Result<Self> {
         let count = orders.credentials.len();
-        ensure!(count <= MOST_MEMBERS, "at most {MOST_MEMBERS} members");
-        ensure!(!orders.servers.is_empty(), "no key server");
+        ensure!(
+            count <= MOST_MEMBERS,
+            "at most {MOST_MEMBERS} members can be simulated"
+        );
+        ensure!(
+            !orders.servers.is_empty(),
+            "at least one key server address is required"
+        );
         allow_files(count)?;
         let (reports, received) = mpsc::unbounded_channel();
         let shared = Shared {
@@ -203,9 +209,9 @@ fn allow_files(members: usize) -> Result<()> {
     }
     ensure!(
         hard >= wanted,
-        "{members} members need {wanted} open files, and this process may open {hard}; raise it with `ulimit -n`"
+        "{members} members need {wanted} open files, but the hard limit is {hard}; raise it with `ulimit -n`"
     );
-    setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).context("the limit of open files")
+    setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).context("failed to raise the open file limit")
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ fn member(groups: u32, rules: usize, routes: u32) -> Result<String> {
             let [_, high, middle, low] = route.to_be_bytes();
             writeln!(all, "route add blackhole 11.{high}.{middle}.{low}/32")?;
         }
-        let file = all.path().to_str().context("the name of a file")?;
+        let file = all.path().to_str().context("path is not valid UTF-8")?;
         rig.run("m-1", &["ip", "-batch", file])?;
         std::thread::sleep(IDLE);
         registered = usage()?;
@@ -127,8 +127,11 @@ async fn key_servers(programs: &Path, members: usize, other_groups: u32) -> Resu
         report.registrations
     );
     let cost = report.registrations.cost;
-    let cost = cost.context("the key servers' processes are known")?;
-    let rekey = report.rekeys.first().context("there was one")?;
+    let cost = cost.context("the report has no key server resource usage")?;
+    let rekey = report
+        .rekeys
+        .first()
+        .context("the report has no rekey result")?;
     Ok(format!(
         "| {members} members, {} groups | {:.2} | {} | {} |",
         other_groups + 1,
@@ -218,7 +221,8 @@ mod tests {
     #[test]
     fn the_resources_are_those_that_the_operator_accepts() {
         for (groups, rules) in [(1, 512), (100, 1)] {
-            let all = crds::load("growth", &resources(groups, rules)).expect("sound");
+            let all =
+                crds::load("growth", &resources(groups, rules)).expect("generated YAML is valid");
             let judgement = operator_core::namespace::validate(
                 &all.groups,
                 &all.security_associations,

@@ -112,7 +112,7 @@ impl Member {
     pub async fn new(plan: Plan, shared: Shared) -> Result<Self> {
         let socket = UdpSocket::bind(plan.local)
             .await
-            .with_context(|| format!("the socket of {}", plan.name))?;
+            .with_context(|| format!("failed to bind the socket of {}", plan.name))?;
         let parameters = RegistrationParameters {
             group: Identification::group(plan.group_id),
             capabilities: Vec::new(),
@@ -201,7 +201,7 @@ impl Member {
             let asked =
                 initiator.is_some_and(|it| it.register(now, parameters, &mut entropy::fill));
             if !asked {
-                self.give_up("refused, and the IKE SA is over".to_owned());
+                self.give_up("registration was rejected and the IKE SA is closed".to_owned());
             }
         }
         self.events(now);
@@ -273,7 +273,9 @@ impl Member {
                     self.tries -= 1;
                     self.again = Some(now + PAUSE);
                 }
-                Event::Refused(refusal) => self.give_up(format!("refused: {refusal:?}")),
+                Event::Refused(refusal) => {
+                    self.give_up(format!("registration rejected: {refusal:?}"))
+                }
                 Event::Unusable(rule) => self.give_up(format!("unusable policy: {rule}")),
                 Event::Failed(error) if self.receiver.is_none() => self.give_up(error.to_string()),
                 // The registration remains valid after the IKE SA is closed (RFC 9838 §2.3.3).
@@ -299,7 +301,7 @@ impl Member {
             return lacks("its Sender-ID");
         }
         if registration.registration_id.is_none() || registration.auth_key.is_none() {
-            return lacks("what rekeys need");
+            return lacks("a registration ID or rekey authentication key");
         }
         match Receiver::from_registration(now, &mut registration) {
             Ok(Some(receiver)) => self.receiver = Some(receiver),

@@ -21,13 +21,13 @@ impl Usage {
         for id in ids {
             let read = |name: &str| {
                 std::fs::read_to_string(format!("/proc/{id}/{name}"))
-                    .with_context(|| format!("process {id} does not run"))
+                    .with_context(|| format!("process {id} is not running"))
             };
             usage.processor += Stat::parse(&read("stat")?)
-                .with_context(|| format!("/proc/{id}/stat has another form"))?
+                .with_context(|| format!("failed to parse /proc/{id}/stat"))?
                 .processor;
             usage.resident += resident(&read("status")?)
-                .with_context(|| format!("/proc/{id}/status has another form"))?;
+                .with_context(|| format!("failed to parse /proc/{id}/status"))?;
         }
         Ok(usage)
     }
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn this_process_uses_memory() {
-        let usage = Usage::of(&[std::process::id()]).expect("it runs");
+        let usage = Usage::of(&[std::process::id()]).expect("this process is running");
         assert!(usage.resident > 0);
     }
 }

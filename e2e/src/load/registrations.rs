@@ -197,7 +197,7 @@ impl fmt::Display for Report {
         let done = told.times.len();
         writeln!(
             out,
-            "registered          {done} of {} members at {} key servers in {:.2} s: {:.0} a second",
+            "registered          {done} of {} members at {} key servers in {:.2} s: {:.0} per second",
             self.members,
             self.servers,
             told.elapsed.as_secs_f64(),
@@ -205,21 +205,21 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             out,
-            "time of one         median {}, 99 % {}, longest {}",
+            "latency             median {}, p99 {}, max {}",
             milliseconds(told.times.percentile(500)),
             milliseconds(told.times.percentile(990)),
             milliseconds(told.times.longest())
         )?;
         writeln!(out, "failures            {}", told.failures)?;
-        writeln!(out, "requests repeated   {}", told.repeated)?;
+        writeln!(out, "retransmissions     {}", told.repeated)?;
         writeln!(out, "Sender-IDs shared   {}", told.shared_sender_ids)?;
-        writeln!(out, "sets of keys        {}", told.key_sets)?;
+        writeln!(out, "distinct key sets   {}", told.key_sets)?;
         writeln!(out, "members listed      {}", self.listed)?;
         if let Some(cost) = self.cost {
             cost.fmt(out, done)?;
         }
         for line in self.trouble.iter().take(10) {
-            writeln!(out, "key server said     {line}")?;
+            writeln!(out, "key server warning  {line}")?;
         }
         Ok(())
     }
@@ -233,12 +233,12 @@ impl Cost {
         let cost = self.processor.as_secs_f64();
         writeln!(
             out,
-            "processor           {cost:.2} s of the key servers together, {:.3} ms a registration",
+            "CPU time            {cost:.2} s across all key servers, {:.3} ms per registration",
             cost * 1e3 / members.max(1) as f64
         )?;
         writeln!(
             out,
-            "resident memory     {} MiB before, {} MiB after: {} octets a member",
+            "resident memory     {} MiB before, {} MiB after: {} bytes per member",
             self.before >> 20,
             self.after >> 20,
             each(self.after)
@@ -246,7 +246,7 @@ impl Cost {
         if let Some(idle) = self.idle {
             writeln!(
                 out,
-                "                    {} MiB when the IKE SAs had ended: {} octets a member",
+                "                    {} MiB after the IKE SAs closed: {} bytes per member",
                 idle >> 20,
                 each(idle)
             )?;

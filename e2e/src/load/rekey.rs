@@ -93,7 +93,7 @@ async fn one(plan: &Plan, client: &Client, fleet: &mut Fleet, ids: &[u32]) -> Re
     let accepted = client
         .rekey(GROUP, &request)
         .await
-        .context("the key server refused to rekey")?;
+        .context("the key server rejected the rekey request")?;
     let addressed = usize::try_from(accepted.members)?;
     let (members, counted) = tokio::join!(
         fleet.rekeyed(began, addressed, limit),
@@ -170,8 +170,9 @@ impl fmt::Display for Delivered {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "{} members; sent by members: 50 % {}, 99 % {}, 99.9 % {}; counted by the primary: 50 % {}, 99 % {}, \
-             99.9 % {}; lost {}, copies {}, refused: {}; sets of keys {}; processor {:.2} s; resident {} MiB",
+            "{} members; acknowledged by members: 50 % {}, 99 % {}, 99.9 % {}; counted by the \
+             primary: 50 % {}, 99 % {}, 99.9 % {}; lost {}, duplicates {}, rejected: {}; key sets \
+             {}; CPU {:.2} s; resident {} MiB",
             self.addressed,
             milliseconds(self.of_members(500)),
             milliseconds(self.of_members(990)),

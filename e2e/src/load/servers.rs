@@ -90,7 +90,10 @@ impl Servers {
         trust: &Trust<'_>,
         terms: Terms,
     ) -> Result<Self> {
-        ensure!((1..=MOST).contains(&count), "1 to {MOST} key servers");
+        ensure!(
+            (1..=MOST).contains(&count),
+            "the number of key servers must be between 1 and {MOST}"
+        );
         let program = programs.join("keyserver");
         ensure!(
             program.is_file(),
@@ -130,7 +133,10 @@ impl Servers {
             if let Some(address) = status.primary_admin_address {
                 return Ok(self.client.clone().at(vec![address]));
             }
-            ensure!(runtime::clock::now() < deadline, "no primary");
+            ensure!(
+                runtime::clock::now() < deadline,
+                "timed out waiting for a primary"
+            );
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -184,7 +190,7 @@ impl Servers {
             }
             if runtime::clock::now() > deadline {
                 bail!(
-                    "the key servers do not serve the group within {} s{refused}",
+                    "the key servers did not start serving the group within {} s{refused}",
                     PATIENCE.as_secs()
                 );
             }
@@ -195,7 +201,7 @@ impl Servers {
     fn check_alive(&mut self) -> Result<()> {
         for (server, process) in self.servers.iter().zip(&mut self.processes) {
             if process.has_ended() {
-                bail!("key server {} has ended: {}", server.name, process.said());
+                bail!("key server {} exited: {}", server.name, process.said());
             }
         }
         Ok(())
@@ -229,7 +235,10 @@ impl Servers {
         for number in 1..=count {
             let name = format!("{GROUP}-{number}");
             while !self.is_keyed(&name).await {
-                ensure!(runtime::clock::now() < deadline, "{name} has no keys");
+                ensure!(
+                    runtime::clock::now() < deadline,
+                    "timed out waiting for the keys of group {name}"
+                );
                 tokio::time::sleep(PAUSE).await;
             }
         }

@@ -126,8 +126,9 @@ impl Audit {
     ) -> Result<bool, Broken> {
         if let Some(known) = self.outcomes.get(index) {
             if known != outcome {
-                let how =
-                    format!("entry {index}: {known:?} at one key server, {outcome:?} at another");
+                let how = format!(
+                    "log entry {index} had outcome {known:?} on one key server but {outcome:?} on another"
+                );
                 return Err((Rule::OneOutcome, how));
             }
             return Ok(false);
@@ -249,7 +250,7 @@ impl Audit {
                 .get(&(spis, number))
                 .is_some_and(|digests| digests.contains(&sha256(&[octets])));
             if !committed {
-                let how = format!("rekey {number} is on the wire and was not committed so");
+                let how = format!("rekey {number} was sent but matches no committed rekey");
                 return Err((Rule::CommitBeforeWire, how));
             }
         }
@@ -266,7 +267,7 @@ impl Audit {
         if let Some(known) = self.messages.insert(nonce, digest)
             && known != digest
         {
-            let how = format!("IKE message of exchange {exchange}: nonce {iv:016x} again");
+            let how = format!("IKE message of exchange type {exchange} reuses nonce {iv:016x}");
             return Err((Rule::NonceOnce, how));
         }
         Ok(())
@@ -278,7 +279,10 @@ impl Audit {
         if denied == Some(true) {
             return Ok(());
         }
-        let how = format!("no deny names this packet: {}", hex::encode(packet));
+        let how = format!(
+            "unencrypted packet matches no deny rule: {}",
+            hex::encode(packet)
+        );
         Err((Rule::NothingInClear, how))
     }
 
@@ -296,7 +300,7 @@ impl Audit {
         if let Some(known) = self.packets.insert((key, iv), digest)
             && known != digest
         {
-            let how = format!("SPI {spi:08x}: nonce {iv:016x} for two packets");
+            let how = format!("SPI {spi:08x}: nonce {iv:016x} was used for two different packets");
             return Err((Rule::NonceOnce, how));
         }
         match self.keys.get(&key) {
@@ -306,7 +310,7 @@ impl Audit {
             )),
             Some(Key { end, .. }) if now > *end + LATE + self.stood_still => {
                 let late = now.saturating_duration_since(*end).as_secs_f64();
-                let how = format!("SPI {spi:08x} seals {late:.1} s after its end");
+                let how = format!("SPI {spi:08x} was used {late:.1} s after it expired");
                 Err((Rule::KeyInItsTime, how))
             }
             Some(_) => Ok(()),
@@ -329,15 +333,16 @@ impl Audit {
                 return Err((Rule::KeyCommitted, how));
             }
             if self.is_newer(site, association) {
-                let how =
-                    format!("site {site} was evicted and holds SPI {spi:08x}, which is newer");
+                let how = format!(
+                    "site {site} holds SPI {spi:08x}, which was created after its eviction"
+                );
                 return Err((Rule::EvictedHoldsNothingNew, how));
             }
             for sender in &association.sender_ids {
                 let holder = *self.senders.entry((key, sender.0)).or_insert((site, life));
                 if holder != (site, life) {
                     let how = format!(
-                        "Sender-ID {} under SPI {spi:08x}: life {life} of site {site}, and life {} of site {}",
+                        "Sender-ID {} under SPI {spi:08x} is held by both incarnation {life} of site {site} and incarnation {} of site {}",
                         sender.0, holder.1, holder.0
                     );
                     return Err((Rule::SenderIdOnce, how));

@@ -326,7 +326,7 @@ impl World {
                     .is_some_and(|until| self.now < *until);
                 if from.address != to.address && !is_learned && !from.replica.contains(to.address) {
                     return Err(format!(
-                        "{} sends unencrypted to {}",
+                        "{} sends unencrypted traffic to {}",
                         from.address, to.address
                     ));
                 }

@@ -185,7 +185,7 @@ impl World {
             rule.destination_ports.clear();
         }
         let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
-            let how = format!("the simulation's policy is refused: {errors:?}");
+            let how = format!("the simulation's policy failed validation: {errors:?}");
             (Rule::Converges, how)
         })?;
         let ready = self.start + SETTING_UP;
@@ -256,7 +256,7 @@ impl World {
     /// members that are not evicted send with the same key.
     fn disorder(&self) -> Option<String> {
         let Some(leader) = self.acting_leader() else {
-            return Some("nobody leads".to_owned());
+            return Some("there is no primary".to_owned());
         };
         if let Some(site) = self.audit.lost_evictions.first() {
             return Some(format!("the eviction of site {site} is lost"));
@@ -282,7 +282,7 @@ impl World {
                 return amiss("has no key to send with");
             };
             if *common.get_or_insert(spi) != spi {
-                return amiss("sends under another SPI than others");
+                return amiss("sends with a different SPI than the other sites");
             }
             // After a reset, members use their old keys until the new ones activate.
             if !begun.contains(&spi) {
@@ -291,12 +291,12 @@ impl World {
             // A member that missed a rekey lacks staged keys until it re-registers, which it does
             // before they are needed.
             if !staged.is_subset(&site.spis().collect()) {
-                return amiss("does not hold every key that is to come");
+                return amiss("is missing a staged key");
             }
             // A member that was partitioned learns of a pseudotime jump with the next rekey.
             let pseudotime = site.pseudotime(self.now).unwrap_or(0);
             if times.get_or_insert(pseudotime).abs_diff(pseudotime) > APART_MS {
-                return amiss("counts another time than the key servers");
+                return amiss("has a different pseudotime than the key servers");
             }
         }
         let leader = &self.servers[leader];
@@ -307,7 +307,7 @@ impl World {
         };
         let (number, _) = self.servers.iter().enumerate().find(differs)?;
         Some(format!(
-            "key server {number} holds another state than the leader"
+            "key server {number} has a different state than the leader"
         ))
     }
 

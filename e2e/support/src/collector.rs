@@ -39,7 +39,9 @@ impl Collector {
     pub fn at(listener: TcpListener) -> Self {
         let (sender, requests) = mpsc::channel();
         let address = format!("http://{}", listener.local_addr().expect("bound"));
-        listener.set_nonblocking(true).expect("for tokio");
+        listener
+            .set_nonblocking(true)
+            .expect("non-blocking mode is set");
         let take = move |body: Bytes| async move { drop(sender.send(body)) };
         std::thread::spawn(move || {
             let executor = tokio::runtime::Builder::new_current_thread()
@@ -71,9 +73,9 @@ impl Collector {
             }
             let octets = self.requests.recv_timeout(PATIENCE).expect("a request");
             self.octets.push(octets.clone());
-            let request = ExportTraceServiceRequest::decode(octets).expect("as OTLP defines it");
+            let request = ExportTraceServiceRequest::decode(octets).expect("a valid OTLP request");
             for of_service in request.resource_spans {
-                let resource = of_service.resource.expect("stated");
+                let resource = of_service.resource.expect("the request has a resource");
                 self.services
                     .insert(text(&resource.attributes, "service.name"));
                 let scopes = of_service.scope_spans.into_iter();

@@ -266,7 +266,7 @@ fn groups_are_there_before_the_applications_that_they_protect() {
             let kinds = document["spec"]["patches"][0]["target"]["kind"].as_str();
             kinds.is_some_and(|kinds| kinds.split('|').any(|one| one == kind))
         });
-        found.unwrap_or_else(|| panic!("nothing leaves out {kind}"))
+        found.unwrap_or_else(|| panic!("no Kustomization excludes {kind}"))
     };
     let group = &without("Deployment")["metadata"]["name"];
     for kind in crds::Kind::ALL {

@@ -45,7 +45,7 @@ fn published() -> BTreeSet<String> {
         exposition::operator(),
     ];
     all.into_iter()
-        .flat_map(|metrics| metrics.expect("figures"))
+        .flat_map(|metrics| metrics.expect("metrics"))
         .flat_map(|(_, metric)| metric.series)
         .collect()
 }
@@ -113,17 +113,19 @@ fn every_alert_says_what_whom_and_what_to_do() {
             assert!(rule["annotations"][field].is_string(), "{name}: {field}");
         }
         let url = rule["annotations"]["runbook_url"].as_str().expect("a page");
-        let page = url.strip_prefix("RUNBOOKS/").expect("below the base");
+        let page = url
+            .strip_prefix("RUNBOOKS/")
+            .expect("the URL starts with RUNBOOKS/");
         let text = fs::read_to_string(root().join("docs/how-to/runbooks").join(page))
             .unwrap_or_else(|error| panic!("{name}: {page}: {error}"));
         assert!(text.contains(name), "{page} does not name {name}");
         let (_, entry) = list
             .split_once(&format!("\n### {name}\n"))
-            .unwrap_or_else(|| panic!("{name} has no place in monitor.md"));
+            .unwrap_or_else(|| panic!("{name} has no section in monitor.md"));
         let entry = entry.split("\n#").next().unwrap_or_default();
         assert!(
             entry.contains(&format!("(runbooks/{page})")),
-            "{name} does not lead to {page} in monitor.md"
+            "{name} does not link to {page} in monitor.md"
         );
         pages.insert(page.to_owned());
     }
@@ -132,7 +134,7 @@ fn every_alert_says_what_whom_and_what_to_do() {
         let file = entry.expect("a page").file_name().display().to_string();
         assert!(
             pages.contains(&file) || file == "index.md",
-            "{file} is of no alert"
+            "no alert refers to the runbook {file}"
         );
     }
 }
@@ -240,7 +242,7 @@ fn below<'a>(schema: &'a Value, step: &Value) -> &'a Value {
         schema
     };
     let found = &schema["properties"][step];
-    assert!(found.is_object(), "`{step}` is no field");
+    assert!(found.is_object(), "the schema has no field `{step}`");
     found
 }
 
@@ -255,9 +257,11 @@ fn readers_of_the_classic_format_understand_every_program() {
             .spawn()
             .expect("promtool starts");
         let mut input = promtool.stdin.take().expect("piped");
-        input.write_all(text.as_bytes()).expect("it reads");
+        input
+            .write_all(text.as_bytes())
+            .expect("promtool reads its input");
         drop(input);
-        let output = promtool.wait_with_output().expect("it ends");
+        let output = promtool.wait_with_output().expect("promtool exits");
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{program}: {said}");
     }

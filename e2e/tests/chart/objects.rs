@@ -15,7 +15,7 @@ fn arguments(objects: &[Value]) -> Arguments {
     let given = container["args"].as_array().expect("arguments");
     let words = given.iter().filter_map(Value::as_str);
     Arguments::try_parse_from(std::iter::once("operator").chain(words))
-        .expect("the operator understands its arguments")
+        .expect("the operator accepts its arguments")
 }
 
 #[test]
@@ -72,14 +72,17 @@ fn by_default_the_images_are_those_the_operator_itself_would_choose() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let given = arguments(&objects);
-    assert_eq!(given.image_pull_policy, "Never", "they are on the nodes");
+    assert_eq!(
+        given.image_pull_policy, "Never",
+        "the images are preloaded on the nodes"
+    );
     let words = &pod(&objects)["spec"]["containers"][0]["args"];
     for (place, word) in ["--key-server-image=", "--sidecar-image="]
         .iter()
         .enumerate()
     {
         let found = words[place].as_str().is_some_and(|it| it.starts_with(word));
-        assert!(found, "overlays replace {word} at place {place}: {words}");
+        assert!(found, "overlays replace {word} at index {place}: {words}");
     }
     let own = Arguments::parse_from(["operator"]);
     // The chart uses the release tag, while tests run development builds with a `-dev` tag.

@@ -61,7 +61,10 @@ impl Helm {
     /// Asserts that rendering fails with `values`, and returns Helm's stderr.
     pub(crate) fn refusal(&self, chart: &str, values: &[&str]) -> String {
         let output = self.template(chart, values);
-        assert!(!output.status.success(), "{values:?} is accepted");
+        assert!(
+            !output.status.success(),
+            "Helm unexpectedly accepted {values:?}"
+        );
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 

@@ -11,7 +11,7 @@ use crate::render::{Helm, object, of_kind};
 fn rules(role: &Value) -> BTreeSet<String> {
     let list = role["rules"].as_array().expect("rules");
     let set: BTreeSet<String> = list.iter().map(ToString::to_string).collect();
-    assert_eq!(set.len(), list.len(), "a rule is there twice");
+    assert_eq!(set.len(), list.len(), "the role has a duplicate rule");
     set
 }
 

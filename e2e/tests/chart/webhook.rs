@@ -27,7 +27,7 @@ fn takes(selector: &Value, labels: &[(&str, &str)]) -> bool {
             match expression["operator"].as_str() {
                 Some("In") => named,
                 Some("NotIn") => !named,
-                other => panic!("{other:?} is not known here"),
+                other => panic!("unsupported selector operator {other:?}"),
             }
         })
 }

@@ -193,20 +193,20 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
     Cluster::wait_for("another registration", LIMIT, || {
         Ok((registrations() > registered).then_some(()))
     })
-    .expect("it registers again");
+    .expect("the member registers again");
 
     let test = plugin.json(&["connectivity-test", "wan"]);
     assert_eq!(test["passed"], true, "{test}");
     let probes = test["probes"].as_array().expect("probes");
     assert!(probes.iter().all(|probe| probe["inClear"] == 0), "{test}");
-    Cluster::wait_for("nothing to find", LIMIT, || {
+    Cluster::wait_for("diagnose to report no problems", LIMIT, || {
         let (code, said, _) = plugin.run(&["diagnose"], None);
         if code == 0 {
             return Ok(Some(()));
         }
         anyhow::bail!("{said}")
     })
-    .expect("a group in order");
+    .expect("a healthy group");
 
     let passphrase = "a passphrase that is long\n";
     let pem = plugin.succeeds_with(&["rsa", "export", "wan"], Some(passphrase));
@@ -297,7 +297,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     // An offline member can be evicted too, and is rejected when it connects.
     plugin.succeeds(&["evict", "wan", GONE]);
     let remembered = |formation: &str| {
-        let what = "the status to say who is evicted";
+        let what = "the status to list the evicted member";
         Cluster::wait_for(what, LIMIT, || {
             let status = space.json(&["getvpngroup", "wan"])?;
             let evicted = &status["status"]["evicted"];
@@ -322,7 +322,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
         let command = ["ping", "-c", count, "-W", "1", &to];
         cluster.exec(&space.name, "one", "main", &command)
     };
-    ping("5").expect("answered");
+    ping("5").expect("ping succeeds");
     let delete = |what: &[&str]| {
         let command = [&["delete", "--timeout=120s"], what].concat();
         space.kubectl(&command).expect("deleted");
@@ -344,7 +344,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     };
     let ways: [(&str, &dyn Fn()); 2] = [
         ("the key servers lost their volumes", &without_volumes),
-        ("the group was made again", &made_again),
+        ("the group was recreated", &made_again),
     ];
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -369,7 +369,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
                 let now = signs()?;
                 Ok((now.is_string() && now != signed).then_some(()))
             })
-            .expect("key servers that began again");
+            .expect("the key servers bootstrap again");
             space.group_ready("wan", LIMIT).expect("ready again");
             let ready = std::time::Instant::now();
             Cluster::wait_for("pings under new keys", LIMIT, || {
@@ -388,11 +388,15 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
                 assert_ne!(remembered(&formation), formation);
                 assert_eq!(evicted[0]["identity"], GONE, "{evicted}");
             } else {
-                assert_eq!(evicted, serde_json::json!([]), "it is another group");
+                assert_eq!(
+                    evicted,
+                    serde_json::json!([]),
+                    "a recreated group must have no evictions"
+                );
             }
         }
     });
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }

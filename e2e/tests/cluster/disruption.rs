@@ -78,10 +78,10 @@ impl<'a> Pair<'a> {
         .expect("all key servers serve");
         self.space
             .group_ready("wan", LIMIT)
-            .expect("the group is whole again");
+            .expect("the group recovers");
         self.cluster
             .rolled_out(SYSTEM, "deployment/getvpn-operator", LIMIT)
-            .expect("the operator is whole again");
+            .expect("the operator recovers");
     }
 
     fn primary(&self) -> String {
@@ -118,7 +118,7 @@ pub(crate) fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
 pub(crate) fn start_what_is_missing() {
     // Run the xtask binary directly, because `cargo xtask` would wait for the lints that run
     // concurrently.
-    let running = std::env::current_exe().expect("this program");
+    let running = std::env::current_exe().expect("the path of the test binary");
     let xtask = running.with_file_name("../xtask");
     let status = Command::new(xtask)
         .args(["cluster", "up"])
@@ -137,7 +137,8 @@ pub(crate) fn signal(process: i32, signal: &str) {
 
 /// Resumes a stopped process and its parent `nsenter`, which stops whenever its child does.
 pub(crate) fn go_on(process: i32) {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it is there");
+    let stat =
+        std::fs::read_to_string(format!("/proc/{process}/stat")).expect("the process exists");
     let (_, fields) = stat.rsplit_once(") ").expect("a state");
     let parent = fields.split(' ').nth(1).expect("a parent");
     signal(parent.parse().expect("a number"), "-CONT");
@@ -180,7 +181,7 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
             let object = pair.space.json(&["pod", &primary])?;
             Ok((restarts(&object) > before).then_some(()))
         })
-        .expect("it is back");
+        .expect("the primary restarts");
         pair.ready();
     });
     assert_eq!(report.lost(), 0, "{report:?}");
@@ -189,21 +190,21 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
         // `kill` waits for the exit. A process that is still exiting counts as running and would
         // not be restarted.
         let kubelet = process(&cluster, "kubelet", NODES[0]);
-        kubelet.kill().expect("it ends");
+        kubelet.kill().expect("the kubelet exits");
         start_what_is_missing();
         pair.ready();
     });
     assert_eq!(report.lost(), 0, "{report:?}");
 
     let server = process(&cluster, "kube-apiserver", "control").pid;
-    let report = pair.while_broken("the API server away", || {
+    let report = pair.while_broken("API server outage", || {
         signal(server, "-STOP");
         std::thread::sleep(api_server_away());
         go_on(server);
         Cluster::wait_for("the API server", LIMIT, || {
             cluster.kubectl(&["get", "--raw", "/readyz"]).map(Some)
         })
-        .expect("it is back");
+        .expect("the API server recovers");
         pair.ready();
     });
     assert_eq!(report.lost(), 0, "{report:?}");
@@ -219,7 +220,7 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
             let state = pair.space.member_state("right")?;
             Ok((state["ready"] == true).then_some(()))
         })
-        .expect("it is back");
+        .expect("the sidecar restarts");
     });
     println!(
         "longest gap with the sidecar killed: {:?}",
@@ -228,7 +229,7 @@ fn members_go_on_whatever_is_killed_and_everything_comes_back() {
     let report = pair.while_broken("afterwards", || std::thread::sleep(Duration::from_secs(3)));
     assert_eq!(report.lost(), 0, "{report:?}");
 
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert_eq!((seen.clear, seen.canary), (0, 0), "{seen:?}");
     assert_eq!(pair.space.registrations("left").expect("its state"), 1);

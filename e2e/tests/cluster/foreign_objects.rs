@@ -24,7 +24,7 @@ data: { a: b }
 
 fn theirs(space: &Namespace<'_>) -> [Value; 2] {
     [["secret", "news-admin"], ["configmap", "news-ks"]]
-        .map(|object| space.json(&object).expect("an object of somebody else"))
+        .map(|object| space.json(&object).expect("the conflicting object exists"))
 }
 
 #[test]
@@ -49,12 +49,14 @@ fn a_group_leaves_objects_of_others_alone_and_is_ready_once_its_names_are_free()
             .filter(|message| names.iter().all(|name| message.contains(name)))
             .map(drop))
     })
-    .expect("told");
+    .expect("the group reports the name conflict");
     assert_eq!(theirs(&space), before);
 
     // The group's own Service is deleted with the group, which shows that garbage collection has
     // run.
-    space.json(&["service", "news-ks"]).expect("of the group");
+    space
+        .json(&["service", "news-ks"])
+        .expect("the group's Service exists");
     space
         .kubectl(&["delete", "getvpngroup", "news", "--timeout=120s"])
         .expect("deleted");

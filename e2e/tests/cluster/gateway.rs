@@ -101,7 +101,7 @@ pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
     let from = format!("--from-file={}", files.display());
     space
         .kubectl(&["create", "secret", "generic", "edge-files", &from])
-        .expect("made");
+        .expect("created");
     space.apply(&machine()).expect("applied");
     Cluster::wait_for("the gateway to register", LIMIT, || {
         let program = [
@@ -167,7 +167,7 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
         read(files.path(), "member.key"),
         read(files.path(), "chain.pem"),
     );
-    let mode = fs::metadata(files.path().join("member.key")).expect("there");
+    let mode = fs::metadata(files.path().join("member.key")).expect("the key file exists");
     assert_eq!(mode.permissions().mode() & 0o777, 0o600);
     let (code, _, complained) = certify(&edge, "edge");
     assert_eq!(code, 0, "{complained}");
@@ -193,7 +193,7 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
         });
         Ok(told.then_some(()))
     })
-    .expect("who got it stands with the GroupMember");
+    .expect("the GroupMember has a CertificateIssued Event");
     let binding = ["delete", "clusterrolebinding", BINDING];
     cluster.kubectl(&binding).expect("deleted");
 

@@ -111,7 +111,7 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
         let events = space.kubectl(&["get", "events", "--field-selector=reason=NotInjected"])?;
         Ok((told && events.contains("on-host")).then_some(()))
     })
-    .expect("it is told");
+    .expect("the hostNetwork pod is reported");
 
     // The pod is rejected if another webhook has stripped the sidecar's `restartPolicy`.
     let mut stripped = whole.clone();
@@ -131,17 +131,17 @@ fn the_webhook_answers_quickly() {
     space.apply(&group("wan", 1)).expect("applied");
     let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
     // Other load on the machine also delays the webhook, so one fast series of requests is enough.
-    Cluster::wait_for("99 of 100 judgements within 25.6 ms", LIMIT, || {
+    Cluster::wait_for("99 of 100 admission reviews within 25.6 ms", LIMIT, || {
         let before = judged(&cluster);
         for _ in 0..100 {
             drop(admitted(&cluster, &space.name, &pod));
         }
         let after = judged(&cluster);
         let (total, within) = (after.0 - before.0, after.1 - before.1);
-        println!("{within} of {total} pods were judged within 25.6 ms");
+        println!("{within} of {total} pods were reviewed within 25.6 ms");
         Ok((total >= 100.0 && within / total >= 0.99).then_some(()))
     })
-    .expect("quick");
+    .expect("the webhook responds quickly");
 }
 
 /// Returns the number of pods that all operator replicas have reviewed, and how many of these
@@ -174,7 +174,7 @@ fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
     .expect("written");
     let data = directory.path().join("body");
     std::fs::write(&data, body).expect("written");
-    Cluster::wait_for("a judgement of the token", LIMIT, || {
+    Cluster::wait_for("an enrolment response", LIMIT, || {
         let output = cluster
             .on_machine(NODES[0], "curl")
             .args(["-sk", "-m", "60", "-w", "\n%{http_code}", "--config"])
@@ -189,7 +189,7 @@ fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
         anyhow::ensure!(![0, 503].contains(&code), "{code}: {said}");
         Ok(Some((code, said.to_owned())))
     })
-    .expect("judged")
+    .expect("the enrolment endpoint responds")
 }
 
 /// Creates a Secret with a key server certificate for the group `wan`, issued by a CA that the
@@ -198,7 +198,7 @@ fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
     let directory = tempfile::tempdir().expect("directory");
     let [chain, key, trust] =
         ["tls.crt", "tls.key", "ca.crt"].map(|file| directory.path().join(file));
-    let authority = Authority::new("authority of the user").expect("an authority");
+    let authority = Authority::new("authority of the user").expect("a CA");
     let subject = Subject {
         common_name: "key servers".to_owned(),
         dns_names: vec![format!("wan-ks.{}.keyserver.getvpn", space.name)],
@@ -348,7 +348,7 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
         .kubectl(&["delete", "pod", "chosen", "--timeout=300s"])
         .expect("deleted");
     // The API server's pod cache lags behind the deletion, so poll.
-    Cluster::wait_for("the token of a pod that is gone", LIMIT, || {
+    Cluster::wait_for("the deleted pod's token to be rejected", LIMIT, || {
         let (code, said) = enrol(&cluster, &late, &request("chosen"));
         anyhow::ensure!(code == 401, "{code}: {said}");
         Ok(Some(()))

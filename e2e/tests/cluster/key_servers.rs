@@ -192,7 +192,7 @@ fn key_servers_come_go_and_are_replaced_while_no_packet_is_lost_and_nobody_regis
     );
 
     let report = traffic.stop().expect("a report");
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{report:?}; {} ESP, {} clear", seen.esp, seen.clear);
     assert_eq!(report.lost(), 0, "{report:?}");
     assert_eq!((seen.clear, seen.canary), (0, 0), "{seen:?}");
@@ -232,7 +232,7 @@ fn volumes_grow_around_key_servers_that_run() {
         ];
         Ok(sizes.iter().all(|size| *size == "2Gi").then_some(()))
     })
-    .expect("the volume and those to come");
+    .expect("the claim and the claim template are expanded");
     // The operator recreated the StatefulSet, which must not restart the running pod.
     settled(&space, 1);
     assert_eq!(pod().expect("the key server"), before);

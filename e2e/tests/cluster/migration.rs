@@ -70,7 +70,7 @@ fn enforces(space: &Namespace<'_>, pod: &str, wanted: &str) {
         let groups = entries.any(|entry| entry["origin"] != "local" && entry["action"] == wanted);
         Ok(groups.then_some(()))
     })
-    .expect("in force");
+    .expect("the member applies the action");
 }
 
 /// Returns the number of packets that the member in `pod` has encrypted and sent.
@@ -102,7 +102,7 @@ impl Drop for Talk<'_> {
         let (cluster, name) = (self.0.cluster, &self.0.name);
         for (pod, _) in PODS {
             if let Err(error) = cluster.exec(name, pod, "main", &["touch", "/tmp/enough"]) {
-                eprintln!("{pod} does not hear that it is enough: {error:#}");
+                eprintln!("failed to stop the stream in {pod}: {error:#}");
             }
         }
     }
@@ -119,7 +119,7 @@ fn look(cluster: &Cluster, addresses: &[IpAddr], enough: impl Fn(&Seen) -> bool)
         Ok(Some(()))
     })
     .expect("passed");
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     (seen.esp, seen.clear)
 }
 
@@ -306,7 +306,7 @@ fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_netwo
     patch(r#"{"direction":"ReceiveOnly"}"#);
     wait_for("Migrated", "members are at InboundOnly");
     assert!(!is_encrypted());
-    load.check("there and back");
+    load.check("migration and rollback");
     let drops = &space.member_state("web").expect("its state")["guard"]["drops"];
     assert_eq!(drops["clear_inbound"], 0, "{drops}");
 }

@@ -51,7 +51,7 @@ fn multicast_reaches_members_on_every_node_by_copies() {
         let sending = scope.spawn(|| send(&stream));
         // The operator sends the receiver list to the sender some time after the receivers are
         // ready.
-        let heard = Cluster::wait_for("both to hear the stream", LIMIT, || {
+        let heard = Cluster::wait_for("both pods to receive the stream", LIMIT, || {
             let [near, far] =
                 ["near", "far"].map(|pod| space.kubectl(&["logs", pod, "-c", "main"]));
             let logs = [near?, far?];
@@ -59,15 +59,18 @@ fn multicast_reaches_members_on_every_node_by_copies() {
             Ok(whole.then_some(logs))
         });
         // Stop the sender even if reception failed, because the scope waits for the sender thread.
-        send(&["touch", "/tmp/enough"]).expect("told");
+        send(&["touch", "/tmp/enough"]).expect("the sender is stopped");
         sending.join().expect("no panic").expect("sent");
         heard
     });
-    for (pod, log) in ["near", "far"].iter().zip(heard.expect("heard")) {
+    for (pod, log) in ["near", "far"]
+        .iter()
+        .zip(heard.expect("both pods receive the stream"))
+    {
         println!("{pod}: {}", log.trim());
         assert!(log.contains("\"repeated\":0"), "{pod}: {log}");
     }
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert!(seen.esp > 200, "{seen:?}");
     assert_eq!(seen.clear, 0, "{seen:?}");

@@ -125,12 +125,12 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
         (db, api),
     ];
     for (from, to) in pairs {
-        wait("an answer through a Service", || get(from, to, "1"));
+        wait("a response through a Service", || get(from, to, "1"));
     }
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
     watch.protect(addresses);
     for (from, to) in pairs {
-        get(from, to, "20").expect("all are answered");
+        get(from, to, "20").expect("all requests succeed");
     }
 
     // A NetworkPolicy selects members of other namespaces.
@@ -140,10 +140,10 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "platform-only" },
         "spec": { "podSelector": {}, "ingress": [{ "from": from }] },
     });
-    ping(&front, "web", addresses[2]).expect("answered without a policy");
+    ping(&front, "web", addresses[2]).expect("ping succeeds without a policy");
     data.apply(&policy.to_string()).expect("applied");
     let is_silent = |(space, pod), to| {
-        let error = ping(space, pod, to).err().context("it gets answers")?;
+        let error = ping(space, pod, to).err().context("ping still succeeds")?;
         ensure!(format!("{error:#}").contains("exit code 1"), "{error:#}");
         Ok(())
     };
@@ -154,7 +154,7 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     wait_for_reason(&front, "NotAllowed");
     wait_for_members(&platform, "2/2", &[&data.name, PLATFORM]);
     wait("the eviction", || is_silent(web, addresses[0]));
-    get(api, db, "20").expect("the others go on");
+    get(api, db, "20").expect("the remaining members still communicate");
 
     label(&front, "=a");
     wait("the pod to join again", || {
@@ -162,7 +162,7 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     });
     wait_for_members(&platform, "3/3", &all);
 
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     assert!(seen.esp > 100 && seen.clear == 0, "{seen:?}");
 
     data.kubectl(&["delete", "pod", "db"]).expect("deleted");

@@ -183,7 +183,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
     });
     let connections: Vec<Connection> = connections.flatten().collect();
     let letters: String = connections.iter().map(|it| it.letter).collect();
-    Cluster::wait_for("all members to talk", LIMIT, || {
+    Cluster::wait_for("all connections to succeed", LIMIT, || {
         Ok((passing(&connections) == letters).then_some(()))
     })
     .expect("without a policy");
@@ -195,20 +195,24 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
 
     let follow = |name: &dyn std::fmt::Display, expected: &str| {
         let changed = Instant::now();
-        let agreed = Cluster::wait_for("members to follow", Duration::from_secs(30), || {
-            let after = changed.elapsed();
-            // Check twice, because an intermediate policy may briefly give the expected result.
-            for _ in 0..2 {
-                let passing = passing(&connections);
-                anyhow::ensure!(
-                    passing == expected,
-                    "{passing} passes, and {expected} should"
-                );
-            }
-            Ok(Some(after))
-        });
+        let agreed = Cluster::wait_for(
+            "members to apply the policies",
+            Duration::from_secs(30),
+            || {
+                let after = changed.elapsed();
+                // Check twice, because an intermediate policy may briefly give the expected result.
+                for _ in 0..2 {
+                    let passing = passing(&connections);
+                    anyhow::ensure!(
+                        passing == expected,
+                        "allowed connections are {passing}, expected {expected}"
+                    );
+                }
+                Ok(Some(after))
+            },
+        );
         let after = agreed.unwrap_or_else(|error| panic!("{name}: {error:#}"));
-        println!("{name}: in force after {after:.1?} at most");
+        println!("{name}: applied after {after:.1?} at most");
     };
     let mut before = 0;
     for case in matrix["cases"].as_array().expect("cases") {
@@ -241,7 +245,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         open.write_all(b"!").expect("sent");
         let mut octet = [0];
         open.read_exact(&mut octet)
-            .unwrap_or_else(|error| panic!("{name} cut a connection: {error}"));
+            .unwrap_or_else(|error| panic!("{name} broke an established connection: {error}"));
     }
 
     // A change to a pod's own labels also takes effect immediately.

@@ -91,7 +91,9 @@ impl<'a> Site<'a> {
             "--timeout=300s",
             "job/once",
         ];
-        self.space.kubectl(&complete).expect("both answered");
+        self.space
+            .kubectl(&complete)
+            .expect("the Job reaches both peers");
         self.all_talk();
     }
 
@@ -99,7 +101,7 @@ impl<'a> Site<'a> {
         for from in ["deployment/web", "db-0"] {
             for to in self.peers {
                 let answers = || ping(&self.space, from, to).map(Some);
-                Cluster::wait_for("an answer", LIMIT, answers).expect(from);
+                Cluster::wait_for("a ping response", LIMIT, answers).expect(from);
             }
         }
     }
@@ -182,13 +184,13 @@ impl<'a> Site<'a> {
                 .then(|| pod["status"]["phase"] == "Pending"))
         });
         assert!(waits.expect("an address"), "its containers have started");
-        Cluster::wait_for("the pod to say why it waits", LIMIT, || {
+        Cluster::wait_for("the pod to log why it is waiting", LIMIT, || {
             let log = self
                 .space
                 .kubectl(&["logs", "unchained", "-c", "getvpn-wait"])?;
             Ok(log.contains("no member runs").then_some(()))
         })
-        .expect("it waits");
+        .expect("the init container logs the reason");
     }
 
     fn kill_agent(&self) {
@@ -220,7 +222,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     let node = process(&cluster, "init", NODES[1]).pid;
     let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
     let mut successor = UnixStream::connect(&socket).expect("the agent");
-    writeln!(successor, "\"HandOver\"").expect("asked");
+    writeln!(successor, "\"HandOver\"").expect("the handover request is sent");
     fs::remove_file(&socket).expect("removed");
     let listens = || Ok(UnixStream::connect(&socket).ok());
     Cluster::wait_for("the agent to be back", LIMIT, listens).expect("restarted");
@@ -234,20 +236,22 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     assert_eq!(reports.each_ref().map(Report::lost), [0, 0], "{reports:?}");
 
     let server = process(&cluster, "kube-apiserver", "control").pid;
-    let reports = site.while_broken("the API server away", || {
+    let reports = site.while_broken("API server outage", || {
         let before = watch.so_far().esp;
         signal(server, "-STOP");
         let carried = || Ok((watch.so_far().esp > before + 10_000).then_some(()));
         let carried = Cluster::wait_for("traffic", LIMIT, carried);
         go_on(server);
-        carried.expect("members go on");
+        carried.expect("members keep forwarding traffic");
     });
     assert_eq!(reports.each_ref().map(Report::lost), [0, 0], "{reports:?}");
 
     site.while_broken("the agent killed", || site.kill_agent());
     site.while_broken("kubelet, containerd and agent killed", || {
         for name in ["kubelet", "containerd"] {
-            process(&cluster, name, NODES[1]).kill().expect("it ends");
+            process(&cluster, name, NODES[1])
+                .kill()
+                .expect("the process exits");
         }
         site.kill_agent();
         start_what_is_missing();
@@ -278,7 +282,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
         let gone = || Ok(site.agent().is_err().then_some(()));
         Cluster::wait_for("the node to have no agent", LIMIT, gone).expect("none");
         let file = networks.join("10-pods.conflist");
-        let text = fs::read_to_string(&file).expect("there");
+        let text = fs::read_to_string(&file).expect("the CNI configuration exists");
         fs::write(file, text + "\n").expect("written");
     })
     .expect("the node starts");
@@ -290,7 +294,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
             let reason = "cannot reach the node agent";
             Ok(described.contains(reason).then_some(()))
         })
-        .expect("why it does not start");
+        .expect("an Event explains why the pod does not start");
     }
     only(Value::Null);
     site.all_talk();
@@ -301,7 +305,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     site.settled(AGENTS);
     site.settled("deployment/getvpn-operator");
 
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert_eq!((seen.clear, seen.canary), (0, 0), "{seen:?}");
 }

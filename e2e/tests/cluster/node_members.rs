@@ -114,11 +114,11 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
         spec["containers"][0]["readinessProbe"] = probe;
         space
             .apply(&pod(name, &spec))
-            .expect("no privilege is asked for");
+            .expect("the pod passes Pod Security `restricted`");
     }
     let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
     watch.protect(addresses);
-    ping(&space, "left", addresses[1]).expect("answered");
+    ping(&space, "left", addresses[1]).expect("ping succeeds");
     // The Service is reachable by name, whichever endpoint is selected.
     Cluster::wait_for("the Service to answer", LIMIT, || {
         let said = space.kubectl(&["exec", "left", "--", "probe", "tcp-get", "web:80", "8"])?;
@@ -155,7 +155,7 @@ fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
         "{metrics}"
     );
 
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 
@@ -165,10 +165,10 @@ const RAW_SOCKETS: &str = "
 import socket, sys
 from scapy.all import Ether, IP, UDP
 packet = IP(src=sys.argv[1], dst=sys.argv[2]) / UDP(sport=9, dport=9)
-def frame(device, octets, past_the_queue):
+def frame(device, bytes, past_the_queue):
     raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
     raw.setsockopt(263, 20, past_the_queue)
-    raw.sendto(bytes(octets), (device, 0x800))
+    raw.sendto(bytes(bytes), (device, 0x800))
 def marked():
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, int(sys.argv[3]))
@@ -226,14 +226,14 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
         client.write_all(&[7; 8000]).expect("sent");
         server
             .read_exact(&mut [0; 8000])
-            .expect("the connection goes on");
+            .expect("the connection survives");
     };
     let seen_while = |act: &mut dyn FnMut()| {
         let watch = ClusterWatch::start(&cluster, &*NODES).expect("a capture");
         watch.protect(addresses);
         act();
-        ping(&space, "left", addresses[1]).expect("answered");
-        watch.finish().expect("a whole capture")
+        ping(&space, "left", addresses[1]).expect("ping succeeds");
+        watch.finish().expect("a complete capture")
     };
     assert_eq!(ways_around(&left, addresses), ["frame", "direct", "mark"]);
 
@@ -289,7 +289,7 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
     }
     registered(&space, "wan", 0);
     for network in [&left, &right] {
-        Cluster::wait_for("the pod's network to be as it was", LIMIT, || {
+        Cluster::wait_for("the pod's network to be restored", LIMIT, || {
             let mut show = Command::new("ip");
             let all = "nft list ruleset; ip rule show; ls /sys/class/net";
             let shown =
@@ -302,7 +302,7 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
     }
     let seen = seen_while(&mut carries);
     assert!(seen.esp == 0 && seen.clear > 0, "{seen:?}");
-    Cluster::wait_for("the key servers to know", LIMIT, || {
+    Cluster::wait_for("the key servers to remove the members", LIMIT, || {
         let members = Plugin::new(&space).json(&["members", "wan"]).to_string();
         anyhow::ensure!(!members.contains(".member.getvpn"), "{members}");
         Ok(Some(()))

@@ -45,11 +45,17 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
     let failed = |space: &Namespace<'_>, pod: &str, server: IpAddr| -> Value {
         let to = format!("{server}:8080");
         let ask = ["probe", "tcp-get", &to, "1"];
-        let text = cluster.exec(&space.name, pod, "main", &ask).expect("asked");
+        let text = cluster
+            .exec(&space.name, pod, "main", &ask)
+            .expect("the probe runs");
         let answer: Value = serde_json::from_str(&text).expect("JSON");
         answer["failed"].clone()
     };
-    assert_eq!(failed(&edge, "ingress", server), 1, "it does not encrypt");
+    assert_eq!(
+        failed(&edge, "ingress", server),
+        1,
+        "plaintext from an outsider must be dropped"
+    );
     Cluster::wait_for("`diagnose` to name the sender", LIMIT, || {
         let (_, findings, _) = Plugin::new(&space).run(&["diagnose"], None);
         anyhow::ensure!(findings.contains("from pod e2e-edge/ingress"), "{findings}");
@@ -78,7 +84,7 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
 
     // A node reaches its own pods from a source address that the group's rule covers.
     let is_answered = |to: &str| {
-        Cluster::wait_for(&format!("an answer from {to}"), LIMIT, || {
+        Cluster::wait_for(&format!("a response from {to}"), LIMIT, || {
             let mut curl = cluster.on_machine(NODES[0], "curl");
             Ok(Some(processes::run(curl.args(["-sf", "-m", "3", to]))?))
         })

@@ -81,19 +81,19 @@ spec:
             .exec(&space.name, "server", "debug", &["true"])
             .map(Some)
     })
-    .expect("it runs");
+    .expect("the ephemeral container runs");
 
     space
         .kubectl(&["delete", "pod", "server", "--timeout=120s"])
         .expect("nothing holds up the deletion");
     // The pod registered too long ago to deregister by itself, so the operator removes it from the
     // key servers.
-    Cluster::wait_for("the pods that are gone to leave the group", LIMIT, || {
+    Cluster::wait_for("terminated pods to leave the group", LIMIT, || {
         let object = space.json(&["getvpngroup", "wan"])?;
         let registered = object["status"]["members"]["registered"].as_u64();
         Ok((registered == Some(0)).then_some(()))
     })
-    .expect("nobody is registered");
+    .expect("no member is registered");
 
     let count = if std::env::var_os("GETVPN_FULL").is_some() {
         30
@@ -168,12 +168,12 @@ fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_
             .as_array()
             .and_then(|all| all.first().cloned()))
     })
-    .expect("told");
+    .expect("the pod has a NotRegistered Event");
     let message = event["message"].as_str().expect("a message");
     println!("{message}");
     assert_eq!(event["type"], "Warning");
     assert!(
-        message.contains("no keys of group 100 yet: KeyServerUnreachable"),
+        message.contains("no keys for group 100 yet: KeyServerUnreachable"),
         "{message}"
     );
     let node = |change: &str| {
@@ -184,5 +184,5 @@ fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_
     node(&format!("{label}=yes"));
     let started = space.pod_ready("client", LIMIT);
     node(&format!("{label}-"));
-    started.expect("it starts as soon as it can");
+    started.expect("the pod starts once a key server runs");
 }

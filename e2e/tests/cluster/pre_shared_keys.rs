@@ -59,7 +59,7 @@ fn ask(space: &Namespace<'_>, from: &str, to: IpAddr) {
     let text = space
         .cluster
         .exec(&space.name, from, "main", &["probe", "tcp-get", &to, "20"])
-        .expect("asked");
+        .expect("the probe runs");
     let answers: Value = serde_json::from_str(&text).expect("JSON");
     assert_eq!(answers["failed"], 0, "{from}: {answers}");
 }
@@ -71,25 +71,27 @@ fn replace_key(space: &Namespace<'_>, commands: &str) {
         let secret = space.json(&["secret", "branches-ks-ike"])?;
         Ok(secret["metadata"]["resourceVersion"].clone())
     };
-    let before = version().expect("what the key server has");
+    let before = version().expect("the key server's Secret");
     run(space, commands);
-    Cluster::wait_for("the operator to hand the key on", LIMIT, || {
-        Ok((version()? != before).then_some(()))
-    })
-    .expect("handed on");
+    Cluster::wait_for(
+        "the operator to copy the key to the key server's Secret",
+        LIMIT,
+        || Ok((version()? != before).then_some(())),
+    )
+    .expect("the key is copied");
     // Annotate the pod so that the kubelet refreshes its Secret volumes immediately instead of
     // after about a minute.
     space
         .kubectl(&["annotate", "pod", "branches-ks-0", "e2e=another-key"])
         .expect("annotated");
-    Cluster::wait_for("the key server to take the key", LIMIT, || {
+    Cluster::wait_for("the key server to load the key", LIMIT, || {
         let log = space.kubectl(&["logs", "branches-ks-0"])?;
         let mut lines = log.lines();
         let taken =
             lines.any(|line| line.contains("new credentials loaded") && line.contains("ike"));
         Ok(taken.then_some(()))
     })
-    .expect("taken");
+    .expect("the key is loaded");
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn pods_register_with_the_key_they_share_and_new_ones_with_the_key_that_replaced
     let space = Namespace::new(&cluster, "e2e-pre-shared-keys").expect("a namespace");
     let commands = blocks(PAGE, &space, "sh");
     let [make, replace] = commands.as_slice() else {
-        panic!("the page has other commands: {commands:?}");
+        panic!("expected two shell blocks in the guide: {commands:?}");
     };
     run(&space, make);
     // One key server is enough here.
@@ -123,7 +125,7 @@ fn pods_register_with_the_key_they_share_and_new_ones_with_the_key_that_replaced
     let late = space.pod_ready("late", LIMIT).expect("ready");
     watch.protect([late]);
     ask(&space, "late", right);
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert!(seen.esp > 100, "{seen:?}");
     assert_eq!(seen.clear, 0, "{seen:?}");

@@ -61,7 +61,7 @@ fn only_pod(space: &Namespace<'_>) -> (String, IpAddr) {
 /// Waits until requests from the application in `from` to the application in `to` succeed.
 fn call(from: &Namespace<'_>, to: &Namespace<'_>) {
     let (pod, service) = (only_pod(from).0, format!("app.{}:80", to.name));
-    Cluster::wait_for("answers", LIMIT, || {
+    Cluster::wait_for("responses", LIMIT, || {
         for count in ["1", "20"] {
             let result = from.cluster.exec(
                 &from.name,
@@ -143,7 +143,7 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     assert_eq!(
         only_pod(&db),
         before,
-        "a pod joins through its node while it runs"
+        "a pod must join through the node agent without being replaced"
     );
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
     watch.protect([only_pod(&web).1, before.1]);
@@ -183,7 +183,7 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     plugin.succeeds(&["unprotect", "namespace", ON_NODES]);
     call(&web, &db);
     call(&db, &web);
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     assert!(
         seen.clear > 200,
         "the capture finds unencrypted packets: {seen:?}"
@@ -191,7 +191,7 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     assert_eq!(only_pod(&db), before);
     assert_eq!(
         explain()["result"],
-        "no rule fits it, so it goes unencrypted"
+        "no rule matches, so the packet is sent unencrypted"
     );
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];
@@ -290,7 +290,7 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
     // The pods stay encrypted when the namespace label is removed.
     label(&db, "-");
     call(&db, &web);
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     assert!(seen.esp > 200 && seen.clear == 0, "{seen:?}");
 
     let group = ["-n", SYSTEM, "getvpngroup", "cluster"];

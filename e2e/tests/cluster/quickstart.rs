@@ -20,5 +20,8 @@ fn one_command_encrypts_three_namespaces_with_the_default_group() {
     let secrets = cluster
         .kubectl(&["-n", SYSTEM, "get", "secrets", "-o", "name"])
         .expect("listed");
-    assert!(!secrets.contains(SYSTEM), "the group's CAs stay: {secrets}");
+    assert!(
+        !secrets.contains(SYSTEM),
+        "the group's CA Secrets were not deleted: {secrets}"
+    );
 }

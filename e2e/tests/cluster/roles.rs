@@ -167,7 +167,7 @@ spec: { groupRef: { name: wan }, podSelector: {} }
 ",
     )
     .expect("applied");
-    Cluster::wait_for("the refusal", LIMIT, || {
+    Cluster::wait_for("the rejection", LIMIT, || {
         let object = red.json(&["groupmember", "intruder"])?;
         let conditions = object["status"]["conditions"]
             .as_array()
@@ -180,7 +180,7 @@ spec: { groupRef: { name: wan }, podSelector: {} }
         });
         Ok(said.then_some(()))
     })
-    .expect("it is told why");
+    .expect("a condition reports the missing group");
     // Only administrators of the operator's namespace can read the CA keys that issue member
     // certificates.
     assert!(!may(&cluster, "red", SYSTEM, "get", "secrets"));

@@ -57,7 +57,7 @@ fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> 
 /// Waits until exactly the `expected` pods respond. Services, DNS and kube-proxy lag behind pod
 /// changes.
 fn wait_for_answers(space: &Namespace<'_>, pod: &str, to: &str, expected: &[&str]) {
-    Cluster::wait_for(&format!("answers from {to}"), LIMIT, || {
+    Cluster::wait_for(&format!("responses from {to}"), LIMIT, || {
         let first = probe(space, pod, &["tcp-get", to, "1"])?;
         ensure!(first["failed"] == 0, "{first}");
         let found = answering(space, pod, to)?;
@@ -199,6 +199,6 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
     })
     .expect("delivered");
 
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     assert!(seen.esp > 500 && seen.clear == 0, "{seen:?}");
 }

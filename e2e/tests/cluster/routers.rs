@@ -41,7 +41,7 @@ fn start_pod(space: &Namespace<'_>, name: &str, group: &str, node: &str) {
 fn serve(space: &Namespace<'_>) -> [String; 3] {
     let blocks = blocks(ROUTERS, space, "yaml");
     let [group, service] = blocks.as_slice() else {
-        panic!("the page has other objects: {blocks:?}");
+        panic!("expected two YAML blocks in the guide: {blocks:?}");
     };
     let pods = "  podSelector: { matchLabels: { app.kubernetes.io/part-of: wan } }\n";
     let group = group.replace("10.0.0.0/8", &pod_network()) + pods;
@@ -51,7 +51,7 @@ fn serve(space: &Namespace<'_>) -> [String; 3] {
         space
             .apply(&service.replace("wan-ks-0", name))
             .expect("applied");
-        let service = space.json(&["service", name]).expect("made");
+        let service = space.json(&["service", name]).expect("the Service exists");
         service["spec"]["clusterIP"]
             .as_str()
             .expect("an address")
@@ -110,12 +110,17 @@ fn start_router(space: &Namespace<'_>) -> Peer {
         pod["spec"]["nodeName"].as_str().expect("its node"),
     );
     // Wait for the kube-proxy rule. An earlier packet would create a conntrack entry without DNAT.
-    Cluster::wait_for("the node to know the address", LIMIT, || {
-        let rules = processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
-        Ok(rules.contains(balanced).then_some(()))
-    })
+    Cluster::wait_for(
+        "the node to have a rule for the load balancer address",
+        LIMIT,
+        || {
+            let rules =
+                processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
+            Ok(rules.contains(balanced).then_some(()))
+        },
+    )
     .expect("known");
-    Peer::member(&outside, CONTROL, balanced, 200, KEY).expect("it starts")
+    Peer::member(&outside, CONTROL, balanced, 200, KEY).expect("the GDOI peer starts")
 }
 
 #[test]
@@ -198,7 +203,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
     let carried = || Ok((flows[0].sent() > before + 1500).then_some(()));
     Cluster::wait_for("traffic", LIMIT, carried).expect("sent");
     let reports = flows.map(|flow| flow.stop().expect("a report"));
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!(
         "{reports:?}; {} ESP packets, {} unencrypted",
         seen.esp, seen.clear

@@ -167,7 +167,7 @@ impl Application<'_> {
         let watch = ClusterWatch::start(self.cluster, &*NODES).expect("captures");
         watch.protect(self.addresses());
         load.check(phase);
-        watch.finish().expect("a whole capture")
+        watch.finish().expect("a complete capture")
     }
 
     /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and stderr.

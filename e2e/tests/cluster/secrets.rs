@@ -58,7 +58,7 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
     // The operator issues the reader certificate only after the key servers report that they
     // support the reader role.
     let secrets_of = || cluster.items(&["-n", &space.name, "secrets"]);
-    let here = Cluster::wait_for("the certificate of readers", LIMIT, || {
+    let here = Cluster::wait_for("the reader certificate", LIMIT, || {
         let here = secrets_of()?;
         let mut names = here.iter().map(|secret| &secret["metadata"]["name"]);
         Ok(names.any(|name| name == "wan-reader").then_some(here))
@@ -79,11 +79,7 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
     let own = cluster.items(&["-n", SYSTEM, "secrets"]).expect("secrets");
     let mut keys = secrets(&here);
     keys.extend(secrets(&own));
-    assert!(
-        keys.len() > 6,
-        "the scan has something to look for: {}",
-        keys.len()
-    );
+    assert!(keys.len() > 6, "too few keys to search for: {}", keys.len());
 
     let mut texts: Vec<(String, String)> = Vec::new();
     let mut text = |what: &str, arguments: &[&str]| {
@@ -157,5 +153,9 @@ fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets
             assert!(!text.contains(mark), "`{mark}` is in {what}");
         }
     }
-    println!("{} secrets looked for in {} texts", keys.len(), texts.len());
+    println!(
+        "searched for {} secrets in {} outputs",
+        keys.len(),
+        texts.len()
+    );
 }

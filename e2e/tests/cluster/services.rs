@@ -83,7 +83,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
                 "main",
                 &["probe", "tcp-get", name, count],
             )
-            .expect("asked");
+            .expect("the probe runs");
         serde_json::from_str(&text).expect("JSON")
     };
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
@@ -98,7 +98,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
     protect_servers();
     // The client's Service translation rules and DNS lag slightly behind the endpoints, so poll.
     for name in ["server:80", "direct:8080"] {
-        Cluster::wait_for(&format!("{name} to answer"), LIMIT, || {
+        Cluster::wait_for(&format!("{name} to respond"), LIMIT, || {
             let answer = ask(name, "1");
             Ok((answer["failed"] == 0).then_some(()))
         })
@@ -145,13 +145,13 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
     let failed = changing["failed"].as_u64().expect("a count");
     assert!(
         failed <= 10,
-        "more than those to the killed pod: {changing}"
+        "more requests failed than the killed pod accounts for: {changing}"
     );
     cluster
         .rolled_out(&space.name, "deployment/server", LIMIT)
-        .expect("whole again");
+        .expect("the Deployment recovers");
     // Poll again until the client's Service translation rules match the new endpoints.
-    Cluster::wait_for("every request to be answered again", LIMIT, || {
+    Cluster::wait_for("every request to succeed again", LIMIT, || {
         let after = ask("server:80", "200");
         anyhow::ensure!(after["failed"] == 0, "{after}");
         Ok(Some(()))
@@ -167,7 +167,7 @@ fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
         )
         .expect("names are resolved");
     assert!(resolved.contains("10."), "{resolved}");
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("{} ESP packets, {} unencrypted", seen.esp, seen.clear);
     assert!(seen.esp > 1000, "{seen:?}");
     assert_eq!(seen.clear, 0, "{seen:?}");
@@ -228,7 +228,7 @@ fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as
     space.group_ready("wan", LIMIT).expect("key servers");
     let server = space
         .pod_ready("database", LIMIT)
-        .expect("ready, which its gRPC probe said");
+        .expect("the gRPC readiness probe passes");
     let client = space.pod_ready("client", LIMIT).expect("ready");
     space.pod_ready("stranger", LIMIT).expect("ready");
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
@@ -250,7 +250,7 @@ fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as
         )
         .expect("written and read");
     assert_eq!(counted.trim(), "100");
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!(
         "database: {} ESP packets, {} unencrypted",
         seen.esp, seen.clear

@@ -109,13 +109,13 @@ fn remove_definitions(cluster: &Cluster) {
             "groupmembers.getvpn.dev",
             "--timeout=300s",
         ])
-        .expect("the definitions go");
+        .expect("the CRDs are deleted");
 }
 
 fn remove_namespace(cluster: &Cluster) {
     cluster
         .kubectl(&["delete", "namespace", SYSTEM, "--timeout=300s"])
-        .expect("the operator's namespace goes");
+        .expect("the operator's namespace is deleted");
 }
 
 /// Asserts that pods still start in a namespace with the injection label after getvpn is
@@ -124,7 +124,7 @@ fn pods_start(space: &Namespace<'_>) {
     let pod = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: free}}, spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {TOOLS}, command: [sleep, \"600\"]}}]}}}}"
     );
-    space.apply(&pod).expect("not refused");
+    space.apply(&pod).expect("the pod is admitted");
     space.pod_ready("free", LIMIT).expect("started");
     space.kubectl(&["delete", "pod", "free"]).expect("deleted");
 }
@@ -133,7 +133,8 @@ fn pods_start(space: &Namespace<'_>) {
 #[ignore = "needs a cluster"]
 fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_nothing() {
     let cluster = Cluster::running().expect("a cluster");
-    earlier_tests_are_gone(&cluster).expect("groups that end before the operator");
+    earlier_tests_are_gone(&cluster)
+        .expect("groups of earlier tests are deleted while the operator still runs");
     helm(&cluster, &["test", "getvpn", "--timeout", "400s"]).expect("helm test passes");
 
     let space = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
@@ -181,7 +182,7 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
         helm(&cluster, &arguments).expect("upgraded");
     }
     let report = traffic.stop().expect("a report");
-    let seen = watch.finish().expect("a whole capture");
+    let seen = watch.finish().expect("a complete capture");
     println!("two upgrades of the release: {report:?}, {seen:?}");
     assert_eq!((report.lost(), seen.clear), (0, 0), "{report:?} {seen:?}");
 
@@ -197,7 +198,7 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
     // namespace.
     space
         .kubectl(&["delete", "pods", "--all", "--wait"])
-        .expect("pods go");
+        .expect("the pods are deleted");
     space
         .kubectl(&[
             "delete",
@@ -234,8 +235,8 @@ fn pods_older_than_the_installation_join(cluster: &Cluster, space: &Namespace<'_
     Cluster::wait_for("both to have keys", LIMIT, answers).expect("members");
     let watch = ClusterWatch::start(cluster, &*NODES).expect("captures");
     watch.protect(addresses);
-    answers().expect("answered");
-    let seen = watch.finish().expect("a whole capture");
+    answers().expect("ping succeeds");
+    let seen = watch.finish().expect("a complete capture");
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 

@@ -70,7 +70,7 @@ impl<'a> Shell<'a> {
     /// version under test.
     fn follow(&self, block: &str) {
         let commands = block.replace(env!("CARGO_PKG_VERSION"), &self.version);
-        self.run(&commands).expect("the commands of the page");
+        self.run(&commands).expect("the guide's commands succeed");
     }
 
     fn import_images(&self) {
@@ -219,7 +219,7 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     let shell = Shell::new(&space).expect("the files of the new version");
     let blocks = blocks(PAGE, &space, "sh");
     let [chart, key_servers, sidecars, rollback, _pause] = blocks.as_slice() else {
-        panic!("the page has other commands: {blocks:?}");
+        panic!("expected five shell blocks in the guide: {blocks:?}");
     };
     let (old, new) = (installed_tag(&cluster), &shell.version);
     assert_ne!(&old, new);

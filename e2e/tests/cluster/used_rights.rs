@@ -113,7 +113,7 @@ fn the_operator_used_every_right_that_it_has() {
     }
     assert!(
         unused.is_empty(),
-        "in all tests since the cluster started, nothing took the right to\n{}",
+        "the operator has not used these permissions since the cluster started:\n{}",
         unused.join("\n")
     );
 }
@@ -155,7 +155,7 @@ fn is_refused(cluster: &Cluster, user: &str, arguments: &[&str], input: &Value, 
     all.extend(arguments);
     Cluster::wait_for(words, Duration::from_secs(60), || {
         match cluster.kubectl_with(&all, &input.to_string()) {
-            Ok(said) => panic!("{user} may: {said}"),
+            Ok(said) => panic!("the request of {user} was unexpectedly allowed: {said}"),
             Err(error) if format!("{error:#}").contains(words) => Ok(Some(())),
             Err(error) => Err(error),
         }

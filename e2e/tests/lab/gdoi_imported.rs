@@ -15,7 +15,7 @@ const SAMPLE: &str = "../kubectl-getvpn/tests/cisco_ios/configurations/01-key-se
 #[test]
 #[ignore = "needs root and python3-cryptography"]
 fn a_router_joins_an_imported_group_with_what_its_commands_say() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let home = folder.path();
 
     // The router runs in the lab's core network namespace.
@@ -44,7 +44,7 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
     assert_eq!(rig.lab.groups[0].policy, policy.expect("a policy"));
     for node in rig.lab.key_servers() {
         let path = node.configuration.with_file_name("psk.yaml");
-        let keys = fs::read_to_string(&path).expect("keys of the others");
+        let keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
         fs::write(&path, format!("{}\n{}", keys.trim_end(), read("psk.yaml"))).expect("written");
     }
     let router = Peer::member(
@@ -54,9 +54,12 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         1234,
         after("\ncrypto isakmp key "),
     );
-    let router = router.expect("it starts");
+    let router = router.expect("the GDOI peer starts");
     let has_key_of_others = || {
-        let spi = rig.active_spi("m-1").expect("it answers").expect("a key");
+        let spi = rig
+            .active_spi("m-1")
+            .expect("the member status")
+            .expect("a key");
         let spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16).expect("an SPI");
         router.wait_for_key(spi).expect("the key");
     };

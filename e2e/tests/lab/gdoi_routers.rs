@@ -24,7 +24,7 @@ fn resources() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(PAGE);
     let text = fs::read_to_string(page).expect("the page");
     let (_, block) = text.split_once("```yaml\n").expect("a block");
-    let block = block.split_once("```").expect("its end").0;
+    let block = block.split_once("```").expect("a closing code fence").0;
     // Use the shortest activation delay that still leaves time for an election.
     block.replace(
         "  traffic:\n",
@@ -53,7 +53,7 @@ fn admit_routers_only(rig: &Rig, change: impl FnOnce(&mut GroupPolicy)) {
     })
     .expect("accepted");
     let gone = || Ok(rig.member_rows()?.is_empty().then_some(()));
-    Rig::wait_for("our members to be out", LIMIT, gone).expect("they are out");
+    Rig::wait_for("the G-IKEv2 members to be removed", LIMIT, gone).expect("no member is left");
 }
 
 fn number(spi: &str) -> u32 {
@@ -62,7 +62,11 @@ fn number(spi: &str) -> u32 {
 
 /// Returns the SPI that `m-1` currently sends with.
 fn current(rig: &Rig) -> u32 {
-    number(&rig.active_spi("m-1").expect("it answers").expect("a key"))
+    number(
+        &rig.active_spi("m-1")
+            .expect("the member status")
+            .expect("a key"),
+    )
 }
 
 /// Starts capturing every frame that enters the lab's core network namespace.
@@ -172,7 +176,7 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
         rig.rekey_and_wait(&request).expect("a rekey");
         both_have(current(&rig));
         if let Some(primary) = &killed {
-            rig.heal(primary).expect("it is back");
+            rig.heal(primary).expect("the key server restarts");
         }
     }
     flows();
@@ -208,7 +212,7 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
             .contains("cause=\"evicted\"")
             .then_some(()))
     };
-    Rig::wait_for("the refusal", LIMIT, logged).expect("refused");
+    Rig::wait_for("the rejection", LIMIT, logged).expect("refused");
     flows();
     let reports = traffic.map(|traffic| traffic.stop().expect("traffic"));
     assert_eq!(rig.registrations().expect("status"), registrations);
@@ -336,7 +340,8 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
     rig.run("m-1", &["nft", REFUSALS]).expect("a rule");
     let mut arguments = vec!["member", &ends[0], &ends[1]];
     arguments.extend(ODDITIES.split(' '));
-    let mut router = Peer::start(&place.namespace, "probe.py", &arguments).expect("it starts");
+    let mut router =
+        Peer::start(&place.namespace, "probe.py", &arguments).expect("the probe starts");
     let twice = || Ok((router.log().matches("SEQ ").count() == 2).then_some(()));
     Rig::wait_for("two registrations", LIMIT, twice).unwrap_or_else(|_| panic!("{}", router.log()));
     assert_eq!(rig.member_rows().expect("rows")[0].sender_ids.len(), 3);
@@ -347,11 +352,14 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
         ..RekeyRequest::default()
     };
     // The probe does not signal when it starts listening, so rekey until it exits.
-    let content = Rig::wait_for("its end", LIMIT, || {
+    let content = Rig::wait_for("the probe to exit", LIMIT, || {
         rig.rekey(&request)?;
         router.exited()
     });
     let log = router.log();
-    assert!(content.expect("it ends") && !log.contains("BAD"), "{log}");
+    assert!(
+        content.expect("the probe exits") && !log.contains("BAD"),
+        "{log}"
+    );
     assert_eq!(log.matches("signature of rekey").count(), 2, "{log}");
 }

@@ -118,7 +118,7 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
         &mut Registry::default(),
         &Provider::choose(),
     )
-    .expect("a sound plane")
+    .expect("a valid data plane")
 }
 
 /// A `Carrier` that records outbound ESP as complete IP packets.
@@ -139,7 +139,7 @@ impl Carrier for Wire {
     }
 
     fn reply(&mut self, packet: &[u8]) {
-        panic!("an ICMP error nobody asked for: {packet:02x?}");
+        panic!("unexpected ICMP error: {packet:02x?}");
     }
 }
 
@@ -166,7 +166,7 @@ fn scapy(job: &serde_json::Value, answer: &str) -> Vec<u8> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/esp.py");
     let output = filter::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
     let output: serde_json::Value =
-        serde_json::from_slice(&output).expect("the script answers JSON");
+        serde_json::from_slice(&output).expect("the script prints JSON");
     hex::decode(output[answer].as_str().expect("hex")).expect("hex")
 }
 

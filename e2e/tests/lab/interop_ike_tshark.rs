@@ -141,7 +141,7 @@ fn register(
                 responder::Event::Registration { handle, .. } => {
                     server
                         .accept(now, handle, grant(signer), &mut entropy::fill)
-                        .expect("an open request");
+                        .expect("a pending request");
                 }
                 other => panic!("{other:?}"),
             }
@@ -167,14 +167,14 @@ fn register(
         matches!(event, Some(initiator::Event::Registered(_))),
         "{event:?}"
     );
-    let keys = member.dissector_keys().expect("an IKE SA that is up");
+    let keys = member.dissector_keys().expect("an established IKE SA");
     Dialogue { keys, packets }
 }
 
 fn signer() -> PrivateKey {
     let key = Ed25519KeyPair::generate().expect("a key");
     let der: aws_lc_rs::encoding::Pkcs8V1Der<'static> = key.as_der().expect("DER");
-    PrivateKey::from_pkcs8(der.as_ref()).expect("a key that signs")
+    PrivateKey::from_pkcs8(der.as_ref()).expect("a valid signing key")
 }
 
 /// Formats a line of tshark's IKEv2 decryption table.
@@ -282,7 +282,7 @@ fn tshark_dissects_both_messages_of_ike_sa_init() {
     assert_eq!(
         values(&response[2]),
         ["20"],
-        "the answer chooses one cipher"
+        "the response selects one cipher"
     );
 }
 
@@ -340,7 +340,7 @@ fn tshark_with_the_keys_decrypts_gsa_auth_and_finds_its_icv_good() {
         panic!("{seen:?}")
     };
     is_registration(request, response);
-    assert_ne!(forged[7], "", "the forged ICV is found bad: {forged:?}");
+    assert_ne!(forged[7], "", "tshark must flag the forged ICV: {forged:?}");
 
     let blind = dissect(&packets, String::new(), &PROTECTED);
     assert!(
@@ -371,7 +371,7 @@ fn tshark_reassembles_and_decrypts_fragments_under_keys_with_ml_kem_in_them() {
         .count();
     assert!(
         fragments > 1,
-        "the answer at least does not fit one fragment: {messages:?}"
+        "expected at least the response to be fragmented: {messages:?}"
     );
     let whole: Vec<_> = messages
         .into_iter()
@@ -405,5 +405,5 @@ fn tshark_with_the_group_key_decrypts_a_gsa_rekey_and_finds_its_icv_good() {
     assert_eq!(good[5], format!("{:08x}", group::OLD.0));
     assert_eq!(good[6], format!("{:#010x}", group::MESSAGE_ID));
     assert_eq!((good[7].as_str(), good[8].as_str()), ("", ""), "{good:?}");
-    assert_ne!(forged[7], "", "the forged ICV is found bad: {forged:?}");
+    assert_ne!(forged[7], "", "tshark must flag the forged ICV: {forged:?}");
 }

@@ -117,7 +117,7 @@ impl Ends {
                     self.ike_sa = Some(handle.ike_sa());
                     self.server
                         .accept(now, handle, grant(), &mut entropy::fill)
-                        .expect("an open request");
+                        .expect("a pending request");
                 }
             }
             while let Some(sent) = self.server.poll_transmit() {
@@ -185,7 +185,7 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
         "{event:?}"
     );
 
-    let keys = ends.member.dissector_keys().expect("an IKE SA that is up");
+    let keys = ends.member.dissector_keys().expect("an established IKE SA");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/inband.py");
     let job = serde_json::json!({
         "message": hex::encode(message),

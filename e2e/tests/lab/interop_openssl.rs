@@ -150,7 +150,7 @@ fn key(algorithm: SignatureAlgorithm) -> SigningKeyMaterial {
 
 fn openssl_verifies_a_rekey(algorithm: SignatureAlgorithm, name: &str) {
     let key = key(algorithm);
-    let signer = PrivateKey::from_pkcs8(&key.private_key).expect("a key that signs");
+    let signer = PrivateKey::from_pkcs8(&key.private_key).expect("a valid signing key");
     let datagrams = group::rekey(&signer, WHOLE);
     let [message] = datagrams.as_slice() else {
         panic!("one datagram")

@@ -153,7 +153,7 @@ fn charon_is_admitted(cable: &Cable, charon: &Charon, config: responder::Config)
         we_say.expect("we admit charon"),
         Identification::fqdn(CHARON)
     );
-    let printed = charon_says.expect("charon is content");
+    let printed = charon_says.expect("swanctl --initiate succeeds");
     assert!(
         printed.contains("initiate completed successfully"),
         "{printed}"
@@ -182,8 +182,8 @@ fn charon_with_a_wrong_pre_shared_key_is_refused_by_our_key_server() {
     let mut config = responder::Config::new(Identification::fqdn(SERVER));
     config.pre_shared_keys = Some(one_key(CHARON, KEY.as_bytes()));
     let (charon_says, we_say) = charon_calls(&cable, &charon, config);
-    we_say.expect_err("we refuse charon");
-    let error = charon_says.expect_err("charon hears it");
+    we_say.expect_err("the key server rejects charon");
+    let error = charon_says.expect_err("charon reports the rejection");
     assert!(error.contains("AUTHENTICATION_FAILED"), "{error}");
 }
 
@@ -250,7 +250,7 @@ fn our_member_with_a_wrong_pre_shared_key_is_refused_by_charon() {
         &cable,
         Credentials::PreSharedKey(Secret::from_slice(KEY.as_bytes())),
     )
-    .expect_err("charon refuses us");
+    .expect_err("charon rejects the member");
     assert!(
         matches!(error, InitiatorError::RefusedByPeer),
         "{error:?}\n{}",

@@ -138,10 +138,14 @@ secrets {{
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let initiate = ["--initiate", "--ike", "getvpn", "--timeout", "60"];
-                self.charon.swanctl(&initiate).expect("charon is content");
+                self.charon
+                    .swanctl(&initiate)
+                    .expect("swanctl --initiate succeeds");
                 self.assert_was_content();
                 let terminate = ["--terminate", "--ike", "getvpn", "--timeout", "60"];
-                self.charon.swanctl(&terminate).expect("charon is content");
+                self.charon
+                    .swanctl(&terminate)
+                    .expect("swanctl --terminate succeeds");
             });
             run_until(&mut server, &sockets, |event| match event {
                 responder::Event::Closed { identity, .. } => ControlFlow::Break(identity),
@@ -173,7 +177,7 @@ secrets {{
             scope.spawn(|| {
                 self.assert_was_content();
                 let ended = self.charon.swanctl(&["--terminate", "--ike", "getvpn"]);
-                ended.expect("it says so");
+                ended.expect("swanctl --terminate succeeds");
             });
             run_until(&mut member, &sockets, |event| match event {
                 initiator::Event::Deleted => ControlFlow::Break(()),

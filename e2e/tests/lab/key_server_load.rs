@@ -34,7 +34,9 @@ async fn every_member_registers_once_and_acknowledges_every_rekey() {
         every: Duration::ZERO,
     };
     let mut seen = 0;
-    let report = rekey::run(&plan, |_, _| seen += 1).await.expect("it runs");
+    let report = rekey::run(&plan, |_, _| seen += 1)
+        .await
+        .expect("the load test runs");
     let registered = &report.registrations;
     assert!(registered.is_clean(), "{registered}");
     assert_eq!(registered.registrations.times.len(), MEMBERS);
@@ -52,7 +54,7 @@ async fn every_member_registers_once_and_acknowledges_every_rekey() {
 async fn members_with_certificates_register_at_three_key_servers_and_hold_the_same_keys() {
     let report = registrations::run(&plan(3, Method::Certificate))
         .await
-        .expect("it runs");
+        .expect("the load test runs");
     assert!(report.is_clean(), "{report}");
     assert_eq!((report.servers, report.listed), (3, MEMBERS));
 }
@@ -67,7 +69,9 @@ async fn a_storm_of_joins_loses_no_member_whether_by_pre_shared_key_or_by_certif
             parallel: STORM,
             ..plan(1, authentication)
         };
-        let report = registrations::run(&storm).await.expect("it runs");
+        let report = registrations::run(&storm)
+            .await
+            .expect("the load test runs");
         // Print the registration rate. `docs/benchmarks.md` lists the rates of both methods on an
         // idle machine.
         println!("{report}");

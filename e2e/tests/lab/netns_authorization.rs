@@ -99,9 +99,9 @@ impl Stage {
     /// `tls`).
     fn ended(&self, kind: &str, name: &str) -> Pair {
         let Pair(certificate, key) = self.of_node("kept", kind);
-        let read = |path| std::fs::read_to_string(path).expect("the lab's authority");
+        let read = |path| std::fs::read_to_string(path).expect("the lab's CA");
         let key = KeyPair::from_pem(&read(key)).expect("a key");
-        let issuer = Issuer::from_ca_cert_pem(&read(certificate), key).expect("an authority");
+        let issuer = Issuer::from_ca_cert_pem(&read(certificate), key).expect("a CA");
         let own = KeyPair::generate().expect("a key");
         let mut parameters = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         parameters.not_before = date_time_ymd(2024, 1, 1);
@@ -127,7 +127,7 @@ impl Stage {
             addresses: Vec::new(),
         };
         let pair = self.made("stranger");
-        let authority = Authority::new("somebody else").expect("an authority");
+        let authority = Authority::new("somebody else").expect("a CA");
         authority
             .issue(&subject, &pair.0, &pair.1)
             .expect("a certificate");
@@ -160,7 +160,7 @@ impl Stage {
                 ),
             },
             "somebody with another authority" => self.stranger(),
-            other => panic!("{PAGE} names `{other}`, whom this test does not know"),
+            other => panic!("{PAGE} lists the actor `{other}`, which this test does not implement"),
         }
     }
 
@@ -184,7 +184,9 @@ impl Stage {
             }),
             "be a key server" => self.is_peer(actor),
             "read metrics" => self.reads_metrics(),
-            other => bail!("{PAGE} names `{other}`, which this test cannot try"),
+            other => {
+                bail!("{PAGE} lists the operation `{other}`, which this test does not implement")
+            }
         }
     }
 
@@ -200,13 +202,16 @@ impl Stage {
         let mut configuration: serde_json::Value = serde_saphyr::from_str(&text)?;
         configuration["identity"]["value"] = name.as_str().into();
         std::fs::write(&node.configuration, configuration.to_string())?;
-        self.rig
-            .start_until("m-2", &format!("an answer to {name}"), |status| {
+        self.rig.start_until(
+            "m-2",
+            &format!("a registration result for {name}"),
+            |status| {
                 let group = &status["groups"][0];
                 let refusals = ["AuthenticationFailed", "NotAuthorized"];
                 let refused = refusals.iter().any(|reason| group["reason"] == *reason);
                 group["registered"] == true || refused
-            })?;
+            },
+        )?;
         Ok(self.rig.member("m-2")?["groups"][0]["registered"] == true)
     }
 
@@ -243,7 +248,7 @@ impl Stage {
         let addresses: Vec<String> = key_servers
             .filter_map(|node| Some(node.admin?.to_string()))
             .collect();
-        Rig::wait_for("an answer of the admin API", LIMIT, || {
+        Rig::wait_for("a response from the admin API", LIMIT, || {
             let client = Client::new(addresses.clone(), tls.clone());
             let answer = self.inside(async || request(&client, &group).await)?;
             match answer {
@@ -324,7 +329,7 @@ fn everybody_may_do_at_key_servers_what_the_threat_model_says_and_nothing_else()
             match stage.may(&actor, &thing) {
                 Ok(may) if may == told => {}
                 other => wrong.push(format!(
-                    "{who}: {thing}: the page says {told}, it is {other:?}"
+                    "{who}: {thing}: documented as {told}, but got {other:?}"
                 )),
             }
         }

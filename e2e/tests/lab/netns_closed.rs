@@ -24,7 +24,7 @@ fn start_without_key_servers(rig: &mut Rig) {
         rig.start(name).expect("start");
     }
     for name in &members {
-        rig.start_until(name, "the member to have tried in vain", |status| {
+        rig.start_until(name, "a failed registration attempt", |status| {
             let tried = status["groups"][0]["failedAttempts"].as_u64() > Some(0);
             status["guard"]["installed"] == true && tried
         })
@@ -147,8 +147,8 @@ fn assert_nothing_leaves(rig: &Rig) {
 fn with_everything_encrypted_and_an_empty_list_a_member_lets_nothing_go_and_still_registers() {
     let empty = "  failClosed: { presets: [], allowClear: [] }\n";
     let text = with_members(&encrypt_everything(), &[("branch", 2, empty)]);
-    let mut rig =
-        Rig::up_text(&text, "emptylist", None).expect("members register whatever the list says");
+    let mut rig = Rig::up_text(&text, "emptylist", None)
+        .expect("members register despite the empty allowClear list");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let key_servers: Vec<String> = rig
         .lab
@@ -181,7 +181,7 @@ fn with_everything_encrypted_and_an_empty_list_a_member_lets_nothing_go_and_stil
             &configuration,
         ],
     )
-    .expect("told");
+    .expect("reregister succeeds");
     Rig::wait_for("the member to be closed", LIMIT, || {
         let status = rig.member("m-1")?;
         Ok((status["guard"]["closed"] == true).then_some(()))

@@ -74,8 +74,11 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
         received.sum()
     };
     for passive in [one, other] {
-        assert!(!sends_encrypted(&rig, passive), "by inheritance");
-        assert_eq!(opened(passive), 0, "nothing is proven yet");
+        assert!(
+            !sends_encrypted(&rig, passive),
+            "the member must inherit ReceiveOnly"
+        );
+        assert_eq!(opened(passive), 0, "no ESP packet was sent yet");
     }
     let recording = rig.record().expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
@@ -87,10 +90,10 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
         assert_eq!(ways(&rig, &seen, early, passive), ESP);
         assert_eq!(ways(&rig, &seen, passive, early), CLEAR);
         // The packet counters lag slightly behind delivery, so poll.
-        Rig::wait_for("the count of what was opened", LIMIT, || {
+        Rig::wait_for("decrypted packets to be counted", LIMIT, || {
             Ok((opened(passive) > 0).then_some(()))
         })
-        .expect("the status proves that it can receive");
+        .expect("the status shows decrypted packets");
     }
 }
 
@@ -173,7 +176,7 @@ fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
     assert_eq!(
         sent_with_keys(&rig, "m-1"),
         before,
-        "the group's rule was not asked"
+        "bypassed pings must not be encrypted"
     );
     let traffic = rig.traffic("m-1", "m-2", 200).expect("traffic");
     Rig::wait_for("traffic", LIMIT, || {
@@ -199,6 +202,6 @@ fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
         .expect("counter");
     assert!(
         counter.contains("packets ") && !counter.contains("packets 0 "),
-        "the other protection sees what our list lets go: {counter}"
+        "bypassed packets must reach later netfilter hooks: {counter}"
     );
 }

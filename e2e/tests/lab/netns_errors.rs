@@ -163,7 +163,7 @@ fn a_member_with_the_wrong_key_or_group_says_why_and_leaks_nothing() {
     let directory = node.configuration.parent().expect("directory").to_owned();
     let right = std::fs::read(directory.join("psk.key")).expect("key");
     std::fs::write(directory.join("psk.key"), "ab".repeat(32)).expect("write");
-    restart_until_it_says(&mut rig, "m-1", "refused our identity or our proof of it");
+    restart_until_it_says(&mut rig, "m-1", "refused our identity or credentials");
     std::fs::write(directory.join("psk.key"), right).expect("write");
 
     let configuration = std::fs::read_to_string(&node.configuration).expect("configuration");
@@ -172,7 +172,7 @@ fn a_member_with_the_wrong_key_or_group_says_why_and_leaks_nothing() {
     std::fs::write(&node.configuration, configuration).expect("write");
 
     let (answered, _) = rig.ping_all().expect("ping");
-    assert_eq!(answered, 0, "an unregistered member is closed");
+    assert_eq!(answered, 0, "an unregistered member must fail closed");
     rig.heal("m-1").expect("heal");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let audit = watch.finish().expect("capture");
@@ -221,7 +221,7 @@ fn a_certificate_of_a_foreign_authority_is_refused() {
     let directory = node.configuration.parent().expect("directory").to_owned();
     let foreign = Authority::new("somebody else").expect("authority");
     let kept = replace_certificate(&directory, &foreign, None);
-    restart_until_it_says(&mut rig, "m-1", "refused our identity or our proof of it");
+    restart_until_it_says(&mut rig, "m-1", "refused our identity or credentials");
     restore_certificate(&mut rig, &directory, kept);
 }
 
@@ -247,9 +247,9 @@ fn a_certificate_that_is_over_is_refused_and_the_key_server_says_since_when() {
     let node = rig.lab.node("m-1").expect("node").clone();
     let directory = node.configuration.parent().expect("directory").to_owned();
     let kept = replace_certificate(&directory, &authority, Some((2024, 5, 6)));
-    restart_until_it_says(&mut rig, "m-1", "refused our identity or our proof of it");
+    restart_until_it_says(&mut rig, "m-1", "refused our identity or credentials");
     // The key server may respond before it writes the log line, so poll.
-    let said = Rig::wait_for("a key server to say what was wrong", LIMIT, || {
+    let said = Rig::wait_for("a key server to log the expired certificate", LIMIT, || {
         for node in &key_servers {
             let log = std::fs::read_to_string(&node.log)?;
             let mut lines = log.lines().filter(|line| line.contains("2024-05-06"));

@@ -20,7 +20,7 @@ fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
     assert_eq!(status["ready"], true);
 
     rig.evict("m-1").expect("evicted");
-    let status = Rig::wait_for("the evicted member to say so", LIMIT, || {
+    let status = Rig::wait_for("the evicted member to report the eviction", LIMIT, || {
         let status = rig.member("m-1")?;
         let refused = status["groups"][0]["reason"] == "NotAuthorized";
         Ok((refused && status["ready"] == false).then_some(status))
@@ -31,9 +31,14 @@ fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
     let why = status["notReady"].as_str().unwrap_or_default();
     assert!(why.contains("excluded from group"), "{status}");
     let keys = group["trafficKeys"].as_array().map_or(0, Vec::len);
-    assert!(keys > 0, "those it has may receive to their end: {status}");
+    assert!(
+        keys > 0,
+        "existing keys must be kept for receiving until they expire: {status}"
+    );
 
-    let socket = node.control_socket.expect("a member has one");
+    let socket = node
+        .control_socket
+        .expect("the member has a control socket");
     let socket = socket.display().to_string();
     let asked = rig.run("m-1", &[&program, "probe", "ready", "--socket", &socket]);
     let refusal = asked.expect_err("the probe fails").to_string();

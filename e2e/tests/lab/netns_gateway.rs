@@ -110,11 +110,17 @@ fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
     run(&rig, "core", "ip rule add iif m-2 lookup 99");
     let forwarded = || -> u64 {
         let text = rig.run("m-1", &["cat", "/sys/class/net/eth0/statistics/tx_packets"]);
-        text.expect("a figure").trim().parse().expect("a number")
+        text.expect("the tx_packets counter")
+            .trim()
+            .parse()
+            .expect("a number")
     };
     let before = forwarded();
     run(&rig, "m-2", &format!("ping -c 2 -i 0.2 -w 60 {third}"));
-    assert!(forwarded() >= before + 2, "they came by");
+    assert!(
+        forwarded() >= before + 2,
+        "the pings must pass through the gateway"
+    );
 
     // Enable masquerading on the gateway's uplink while traffic is flowing.
     let mut others = Command::new("ip");
@@ -129,7 +135,7 @@ fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
     let masquerade = "table ip natt { chain p { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }";
     rig.run("m-1", &["nft", masquerade]).expect("rules");
     let all = encrypted(&rig, (INSIDE, peer), || ping(INSIDE));
-    others.kill().expect("it runs");
-    others.wait().expect("its end");
+    others.kill().expect("ping is still running");
+    others.wait().expect("ping exits");
     assert!(all.len() >= 2 && all.iter().all(|esp| *esp), "{all:?}");
 }

@@ -108,14 +108,14 @@ fn a_running_lab_takes_changed_resources_and_an_evicted_member_back() {
     let text = text_of("quickstart.yaml").replace("members: \"4\"", "members: \"2\"");
     let rig = Rig::up_text(&text, "changes", None).expect("lab");
     assert_eq!(plugin(&["lab", "evict", "m-2"]).0, Some(0));
-    Rig::wait_for("the status to say so", LIMIT, || {
+    Rig::wait_for("the status to show the eviction", LIMIT, || {
         let (_, status) = plugin(&["lab", "status"]);
         Ok(status.contains("no (NotAuthorized)").then_some(()))
     })
     .expect("evicted");
     assert_eq!(plugin(&["lab", "admit", "m-2"]).0, Some(0));
     let all_talk = || {
-        Rig::wait_for("both members to talk", LIMIT, || {
+        Rig::wait_for("both members to reach each other", LIMIT, || {
             Ok((rig.ping_all()? == (2, 2)).then_some(()))
         })
         .expect("answered");

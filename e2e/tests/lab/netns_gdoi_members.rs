@@ -22,7 +22,11 @@ fn from_page(name: &str) -> String {
     let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to");
     let text = fs::read_to_string(pages.join(name)).expect("the page");
     let (_, block) = text.split_once("```yaml\n").expect("a block");
-    block.split_once("```").expect("its end").0.to_owned()
+    block
+        .split_once("```")
+        .expect("a closing code fence")
+        .0
+        .to_owned()
 }
 
 fn address(rig: &Rig, node: &str) -> String {
@@ -57,11 +61,11 @@ fn restart(rig: &mut Rig, member: &str, group_id: u32, more: &str, wanted: fn(&V
     fs::write(&node.configuration, text).expect("written");
     let key = node.configuration.with_file_name("psk.key");
     fs::write(key, hex::encode(KEY)).expect("written");
-    rig.start_until(member, "an answer by GDOI", |status| {
+    rig.start_until(member, "a GDOI registration result", |status| {
         wanted(&status["groups"][0])
     })
-    .expect("a member that runs");
-    rig.lab.save().expect("the lab knows its processes");
+    .expect("the member starts");
+    rig.lab.save().expect("the lab state is saved");
     assert_eq!(group(rig, member)["protocol"], "GDOI");
 }
 
@@ -101,7 +105,7 @@ fn members_of_both_protocols_follow_the_rekeys_of_our_key_servers_and_their_fail
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-own", Some(3)).expect("lab");
     for node in rig.lab.key_servers() {
         let path = node.configuration.with_file_name("psk.yaml");
-        let mut keys = fs::read_to_string(&path).expect("keys of the others");
+        let mut keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
         for member in MEMBERS {
             let (own, digits) = (address(&rig, member), hex::encode(KEY));
             let entry = format!("- identity: {{ type: Address, value: {own} }}\n  key: {digits}\n");
@@ -140,7 +144,7 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
         ] {
             fs::write(node.configuration.with_file_name(file), text).expect("written");
         }
-        let text = fs::read_to_string(&node.configuration).expect("there");
+        let text = fs::read_to_string(&node.configuration).expect("the configuration file");
         let mut document: Value = serde_saphyr::from_str(&text).expect("YAML");
         document["identity"] = json!({ "type": "FQDN", "value": name });
         change(
@@ -161,7 +165,11 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
     }
     for (member, key_server, wanted) in [
         ("m-1", "ks.example", ""),
-        ("m-2", "other.example", "is not accepted: "),
+        (
+            "m-2",
+            "other.example",
+            "failed to authenticate the key server: ",
+        ),
     ] {
         rig.kill(member).expect("killed");
         certify(
@@ -177,15 +185,19 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
                 });
             },
         );
-        rig.start_until(member, "an answer by GDOI", |status| match wanted {
-            "" => status["groups"][0]["registered"] == true,
-            _ => status["groups"][0]["lastError"]
-                .to_string()
-                .contains(wanted),
-        })
+        rig.start_until(
+            member,
+            "a GDOI registration result",
+            |status| match wanted {
+                "" => status["groups"][0]["registered"] == true,
+                _ => status["groups"][0]["lastError"]
+                    .to_string()
+                    .contains(wanted),
+            },
+        )
         .expect(member);
     }
-    rig.lab.save().expect("the lab knows its processes");
+    rig.lab.save().expect("the lab state is saved");
     let proposal = group(&rig, "m-1")["proposal"].take();
     assert_eq!(proposal, group(&rig, "m-1")["proposals"][0]);
     assert_eq!(group(&rig, "m-2")["reason"], "AuthenticationFailed");
@@ -197,7 +209,8 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
             .any(|it| it.gdoi && it.identity == "FQDN:m-1.example")
             .then_some(()))
     };
-    Rig::wait_for("the member in the list", LIMIT, listed).expect("by its name");
+    Rig::wait_for("the member in the list", LIMIT, listed)
+        .expect("the member is listed by its FQDN");
 }
 
 /// Replaces the getvpn key servers with `peer.py`, which listens on the address of `node` and sends
@@ -206,7 +219,7 @@ fn third_party_key_server(rig: &Rig, node: &str, cipher: &str) -> Peer {
     rig.kill_key_servers().expect("killed");
     let namespace = &rig.lab.node(node).expect("a node").namespace;
     let arguments = ["key-server", &address(rig, node), "3", cipher];
-    Peer::start(namespace, "peer.py", &arguments).expect("it starts")
+    Peer::start(namespace, "peer.py", &arguments).expect("peer.py starts")
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn asks_the_others_in_vain(rig: &mut Rig, own: (&str, &str), other: (&str, &str)
     assert_ne!(wrong, right);
     std::fs::write(&node.configuration, wrong).expect("written");
     rig.kill(&node.name).expect("kill");
-    rig.start_until(&node.name, "the refusal", |status| {
+    rig.start_until(&node.name, "the rejection", |status| {
         let group = &status["groups"][0];
         group["reason"] == "AuthenticationFailed" && group["registered"] == false
     })
@@ -87,7 +87,7 @@ fn a_group_by_pre_shared_key_and_one_by_certificate_admit_by_their_own_method_on
 
 /// Replaces the certificate of `node` with a new certificate that expires after `seconds`.
 fn renew(node: &Node, authority: &Authority, seconds: u64) {
-    let folder = node.configuration.parent().expect("a folder");
+    let folder = node.configuration.parent().expect("a directory");
     let name = node.identity.trim_start_matches("FQDN:");
     let issued = authority.issue_for(name, Kind::EcdsaP256, Duration::from_secs(seconds));
     std::fs::write(folder.join("ike.key"), issued.key_pem()).expect("written");
@@ -100,9 +100,9 @@ fn a_membership_ends_with_the_certificate_and_goes_on_with_the_next() {
     let rig = Rig::up(&example("certificates.yaml"), "ends", Some(3)).expect("lab");
     let authority = Authority::new();
     for node in &rig.lab.nodes {
-        let folder = node.configuration.parent().expect("a folder");
+        let folder = node.configuration.parent().expect("a directory");
         let trust = folder.join("ike-ca.pem");
-        let own = std::fs::read_to_string(&trust).expect("authorities");
+        let own = std::fs::read_to_string(&trust).expect("the CA bundle");
         std::fs::write(&trust, format!("{own}{}", authority.pem())).expect("written");
     }
     let id = |name: &str| -> String {
@@ -120,23 +120,23 @@ fn a_membership_ends_with_the_certificate_and_goes_on_with_the_next() {
             let now = id(name);
             Ok((!now.is_empty() && now != before).then_some(()))
         })
-        .expect("it registers with the new certificate");
+        .expect("the member registers with the new certificate");
     };
     renewed("m-1", 20);
     renewed("m-2", 20);
     renewed("m-2", 3_600);
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
-    let out = Rig::wait_for("the end of the certificate", LIMIT, || {
+    let out = Rig::wait_for("the certificate to expire", LIMIT, || {
         let status = rig.member("m-1")?;
         Ok((status["ready"] == false).then_some(status))
     });
-    let group = &out.expect("it is out")["groups"][0];
+    let group = &out.expect("m-1 is no longer ready")["groups"][0];
     assert_eq!(group["registered"], false, "{group}");
     assert_eq!(rig.member("m-2").expect("status")["ready"], true);
     assert_eq!(rig.member_rows().expect("rows").len(), 2);
     renewed("m-1", 3_600);
-    Rig::wait_for("everybody to answer", LIMIT, || {
+    Rig::wait_for("all members to reach each other", LIMIT, || {
         Ok((rig.ping_all()? == (6, 6)).then_some(()))
     })
-    .expect("it is a member again");
+    .expect("m-1 rejoins");
 }

@@ -31,13 +31,13 @@ fn is_closed(status: &Value) -> bool {
 fn close(rig: &mut Rig, name: &str) {
     rig.kill_key_servers().expect("kill");
     rig.kill(name).expect("kill");
-    rig.start_until(name, "it to be closed and refused", is_closed)
+    rig.start_until(name, "the member to fail closed", is_closed)
         .expect("closed");
 }
 
 fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> std::io::Result<T> + Send) -> T {
     let failed = |error: std::io::Error| LabError::Environment(error.to_string());
-    namespace::inside(namespace, || work().map_err(failed)).expect("works")
+    namespace::inside(namespace, || work().map_err(failed)).expect("the socket operation succeeds")
 }
 
 fn say(from: &mut TcpStream, to: &mut TcpStream, words: &[u8]) {
@@ -78,7 +78,7 @@ fn a_session_of_an_administrator_survives_while_the_member_is_not_registered() {
     let refused = namespace::inside(&core, || {
         Ok(TcpStream::connect_timeout(&other, Duration::from_secs(1)).is_err())
     });
-    assert!(refused.expect("asked"));
+    assert!(refused.expect("the network namespace exists"));
 }
 
 /// Opens a raw OSPF socket with the given read timeout.
@@ -219,15 +219,15 @@ fn a_member_behind_a_closed_one_registers_only_when_that_one_frees_keying() {
         let node = rig.lab.node("m-1").expect("node").clone();
         let directory = node.configuration.parent().expect("directory").to_owned();
         std::fs::write(directory.join("psk.key"), "ab".repeat(32)).expect("written");
-        rig.start_until("m-1", "the first to be refused", is_closed)
+        rig.start_until("m-1", "m-1 to be rejected", is_closed)
             .expect("refused");
-        rig.start_until("m-2", "the second to have tried", |status| {
+        rig.start_until("m-2", "m-2 to attempt registration", |status| {
             let group = &status["groups"][0];
             // The first attempt can fail even if IKE is allowed, so one failure is not conclusive.
             let enough = !registers && group["failedAttempts"].as_u64() >= Some(3);
             group["registered"] == true || enough
         })
-        .expect("an answer or none");
+        .expect("m-2 registers or fails three times");
         let status = rig.member("m-2").expect("status");
         assert_eq!(status["groups"][0]["registered"], registers, "{list}");
     }

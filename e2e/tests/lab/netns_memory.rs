@@ -76,7 +76,7 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let process = rig.lab.node("m-1").expect("node").process;
     let pid = process
-        .expect("it runs")
+        .expect("m-1 is running")
         .pid
         .try_into()
         .expect("a process ID");

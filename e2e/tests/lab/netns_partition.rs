@@ -46,7 +46,7 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
         let follows = status.role == ServerRole::Secondary || leader == old;
         Ok((same && follows).then_some(()))
     })
-    .expect("it follows");
+    .expect("the old primary catches up");
     let (still, after) = rig.primary().expect("primary");
     assert!(after.generation > before.generation);
 
@@ -60,7 +60,7 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
     let handed_over = still != old && priority(&still) > priority(&new);
     assert!(
         still == new || handed_over || stood_still,
-        "one that comes back does not push out the other: {still} leads after {new}, {report:?}"
+        "a returning key server must not displace the primary: {still} leads after {new}, {report:?}"
     );
     assert_eq!(report.lost(), 0, "{report:?}");
     assert!(audit.is_clean(), "{audit:?}");
@@ -89,7 +89,7 @@ fn a_key_server_without_the_others_mints_nothing() {
         client.rekey(&group, &RekeyRequest::default()).await
     });
     assert!(refused.is_err(), "{refused:?}");
-    let status = Rig::wait_for("it to say that it has no quorum", LIMIT, || {
+    let status = Rig::wait_for("the key server to report NoQuorum", LIMIT, || {
         let status = admin.status(&left)?;
         Ok((status.role == ServerRole::NoQuorum).then_some(status))
     })
@@ -128,7 +128,7 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
         Ok((status.role, group))
     };
     for node in &apart {
-        Rig::wait_for("Sender-IDs to be set aside", LIMIT, || {
+        Rig::wait_for("Sender-IDs to be reserved", LIMIT, || {
             Ok((group(node)?.1.sender_ids_set_aside > 0).then_some(()))
         })
         .expect("set aside");
@@ -145,7 +145,7 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
     }
     rig.kill("m-2").expect("kill");
     for node in &apart {
-        Rig::wait_for("it to say that it has no quorum", LIMIT, || {
+        Rig::wait_for("the key server to report NoQuorum", LIMIT, || {
             Ok((group(node)?.0 == ServerRole::NoQuorum).then_some(()))
         })
         .expect("no quorum");
@@ -153,13 +153,17 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
     rig.start("m-2").expect("start");
     node_control::wait_serving(&rig.lab, "m-2", LIMIT).expect("registered by the minority");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    let registered = Rig::wait_for("both to say whom they registered", LIMIT, || {
-        let mut registered = 0;
-        for node in &apart {
-            registered += group(node)?.1.members_without_quorum;
-        }
-        Ok(Some(registered))
-    })
+    let registered = Rig::wait_for(
+        "both minority key servers to report their registrations",
+        LIMIT,
+        || {
+            let mut registered = 0;
+            for node in &apart {
+                registered += group(node)?.1.members_without_quorum;
+            }
+            Ok(Some(registered))
+        },
+    )
     .expect("status");
     // The member registered with one minority key server, or with both if the first responded late.
     assert!((1..=2).contains(&registered), "{registered}");
@@ -181,7 +185,7 @@ fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_agai
         let follows = !rig.member("m-2")?["groups"][0]["rekeySaRemainingSeconds"].is_null();
         Ok((same && known && follows).then_some(()))
     })
-    .expect("together");
+    .expect("the key servers converge");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let audit = watch.finish().expect("capture");
     assert!(audit.is_clean(), "{audit:?}");

@@ -64,11 +64,11 @@ fn actions(rig: &Rig, member: &str) -> Vec<String> {
 /// Waits until the access lists of both members have the `expected` actions.
 fn settle(rig: &Rig, wanted: &[&str]) {
     for member in ["m-1", "m-2"] {
-        let what = format!("{member} to follow the new list");
+        let what = format!("{member} to apply the new access list");
         Rig::wait_for(&what, LIMIT, || {
             Ok((actions(rig, member) == wanted).then_some(()))
         })
-        .expect("the list in force");
+        .expect("the access list is active");
     }
 }
 

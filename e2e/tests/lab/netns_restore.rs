@@ -74,7 +74,7 @@ fn assert_still_evicted(rig: &mut Rig) {
     assert_cut_off(rig, "m-3");
     rig.kill("m-3").expect("killed");
     let refused = |status: &serde_json::Value| status["groups"][0]["reason"] == "NotAuthorized";
-    rig.start_until("m-3", "m-3 to be refused", refused)
+    rig.start_until("m-3", "m-3 to be rejected", refused)
         .expect("refused");
 }
 

@@ -87,14 +87,16 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     let received = |name: &str| rig.member(name).expect("status")["packets"]["received"].as_u64();
     // The packet counters lag slightly behind forwarding, so poll.
     let passed_on = |name: &str, count: u64| {
-        Rig::wait_for(&format!("{name} to have counted them"), LIMIT, || {
-            Ok((received(name) >= Some(count)).then_some(()))
-        })
+        Rig::wait_for(
+            &format!("{name} to count the forwarded packets"),
+            LIMIT,
+            || Ok((received(name) >= Some(count)).then_some(())),
+        )
         .expect("counted");
     };
     let watch = rig.watch().expect("capture");
     let traffic = rig.traffic("m-3", "m-4", 1_000).expect("traffic");
-    Rig::wait_for("traffic by the first way", LIMIT, || {
+    Rig::wait_for("traffic through the first gateway", LIMIT, || {
         Ok((traffic.received() > 500).then_some(()))
     })
     .expect("traffic");
@@ -110,7 +112,7 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     );
     let converged = cut.elapsed();
     let already = traffic.received();
-    Rig::wait_for("traffic by the other way", LIMIT, || {
+    Rig::wait_for("traffic through the second gateway", LIMIT, || {
         Ok((traffic.received() > already + 1_000).then_some(()))
     })
     .expect("traffic");
@@ -122,11 +124,11 @@ fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_regis
     let without_a_way = u64::try_from(converged.as_millis()).expect("a short time");
     assert!(
         report.lost() < without_a_way + 500,
-        "only what was sent while there was no way, and what was on its way: {converged:?}, {report:?}"
+        "only packets in flight or sent during the outage may be lost: {converged:?}, {report:?}"
     );
     assert!(audit.is_clean(), "{audit:?}");
     let after = ["m-1", "m-2", "m-3"].map(registrations);
-    assert_eq!(after, before, "nobody registered again");
+    assert_eq!(after, before, "no member should have registered again");
 }
 
 /// Pings the member `m-2` from the host `m-4`, whose packets are source-NATed before they reach the
@@ -266,16 +268,24 @@ fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
     let ping = |to: &str| rig.run("m-1", &["ping", "-c", "2", "-i", "0.2", "-w", "60", to]);
     let left_by = |interface: &str| -> u64 {
         let file = format!("/sys/class/net/{interface}/statistics/tx_packets");
-        let text = rig.run("m-1", &["cat", &file]).expect("a figure");
+        let text = rig
+            .run("m-1", &["cat", &file])
+            .expect("the tx_packets counter");
         text.trim().parse().expect("a number")
     };
     let before = left_by("eth1");
     ping(&second.to_string()).expect("by the second interface");
-    assert!(left_by("eth1") >= before + 2, "its packets left there");
+    assert!(
+        left_by("eth1") >= before + 2,
+        "the pings must leave through eth1"
+    );
     let before = left_by("eth0");
     ping(&third.to_string()).expect("by the first interface");
-    assert!(left_by("eth0") >= before + 2, "its packets left there");
-    ping("10.1.102.1").expect("by the interface that is not named");
+    assert!(
+        left_by("eth0") >= before + 2,
+        "the pings must leave through eth0"
+    );
+    ping("10.1.102.1").expect("ping through the unprotected interface succeeds");
     let seen = recording.finish().expect("capture");
     let sent = |to: IpAddr| -> Vec<&Seen> {
         seen.iter()

@@ -75,8 +75,8 @@ impl KeyServer {
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.process.id()).expect("a process number");
-        kill(Pid::from_raw(pid), signal).expect("it lives");
+        let pid = i32::try_from(self.process.id()).expect("a PID");
+        kill(Pid::from_raw(pid), signal).expect("the key server is running");
     }
 
     /// Suspends the key server, then resumes it with its clocks set back so that it cannot notice
@@ -124,7 +124,7 @@ fn who_registers_after_the_only_key_server_stood_still_talks_with_those_that_wer
         let address = rig.lab.node(member).expect("node").addresses.ipv4;
         let ping = ["ping", "-c", "1", "-W", "1", &address.to_string()];
         let what = format!("{member} to answer m-1");
-        Rig::wait_for(&what, LIMIT, || Ok(rig.run("m-1", &ping).ok())).expect("an answer");
+        Rig::wait_for(&what, LIMIT, || Ok(rig.run("m-1", &ping).ok())).expect("a ping response");
     }
     for traffic in others {
         let seen = traffic.stop().expect("traffic");

@@ -48,7 +48,7 @@ fn ping_through(rig: &mut Rig, event: Event) -> (u64, u64) {
                         counts.1 += answered.parse::<u64>().expect("a number");
                     }
                 }
-                ping.wait().expect("its end");
+                ping.wait().expect("ping exits");
                 if over.load(Ordering::Acquire) {
                     return counts;
                 }
@@ -106,7 +106,7 @@ fn change_uplink(rig: &mut Rig) {
 /// Stops the member gracefully, restarts the host firewall while the member is down, and starts the
 /// member again.
 fn restart_member(rig: &mut Rig) {
-    node_control::kill(&rig.lab, "m-1", false).expect("its end");
+    node_control::kill(&rig.lab, "m-1", false).expect("the member exits");
     restart_firewall(rig);
     rig.heal("m-1").expect("registered");
 }
@@ -114,7 +114,7 @@ fn restart_member(rig: &mut Rig) {
 /// Makes the member fail to start three times: with a wrong interface, with a missing configuration
 /// file, and without `CAP_NET_ADMIN`. Then starts it normally.
 fn start_in_vain(rig: &mut Rig) {
-    node_control::kill(&rig.lab, "m-1", false).expect("its end");
+    node_control::kill(&rig.lab, "m-1", false).expect("the member exits");
     let node = rig.lab.node("m-1").expect("node").clone();
     let (program, right) = (
         node.program.display().to_string(),
@@ -133,10 +133,11 @@ fn start_in_vain(rig: &mut Rig) {
     let starts: [(&[&str], &str); 3] = [(&[], &wrong), (&[], "/nowhere.yaml"), (&without, &right)];
     for (before, file) in starts {
         let started = [before, &[&program, "run", "--config", file]].concat();
-        rig.run("m-1", &started).expect_err("it cannot start");
+        rig.run("m-1", &started)
+            .expect_err("the member must fail to start");
         restart_firewall(rig);
     }
-    std::fs::remove_file(&wrong).expect("our file");
+    std::fs::remove_file(&wrong).expect("the temporary configuration is removed");
     rig.heal("m-1").expect("registered");
 }
 
@@ -166,13 +167,13 @@ fn nothing_goes_in_clear_while_others_change_firewall_and_network_of_a_member() 
         ("address renewed", renew_address),
         ("uplink changed", change_uplink),
         ("member restarted", restart_member),
-        ("member started in vain", start_in_vain),
+        ("member failed to start", start_in_vain),
     ];
     go_through(&mut rig, &events);
     assert_eq!(
         rig.ping_all().expect("ping"),
         (2, 2),
-        "all of it works again"
+        "connectivity must recover"
     );
 
     // Repeat the restarts while the member has no keys.
@@ -184,7 +185,7 @@ fn nothing_goes_in_clear_while_others_change_firewall_and_network_of_a_member() 
     .expect("closed");
     go_through(&mut rig, &events[1..2]);
     let restart: Event = |rig| {
-        node_control::kill(&rig.lab, "m-1", false).expect("its end");
+        node_control::kill(&rig.lab, "m-1", false).expect("the member exits");
         restart_firewall(rig);
         rig.start("m-1").expect("started");
     };

@@ -19,7 +19,10 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
         "    lifetimeSeconds: 3600\n",
         "    lifetimeSeconds: 600\n    lifetimeKilobytes: 2560\n",
     );
-    assert_ne!(limited, text, "the example has an hour");
+    assert_ne!(
+        limited, text,
+        "the example must contain lifetimeSeconds: 3600"
+    );
     let limited = limited.replace("  rekey:\n", "  rekey:\n    leadTimeSeconds: 30\n");
     let rig = Rig::up_text(&limited, "volume", Some(4)).expect("lab");
     let watch = rig.watch().expect("capture");
@@ -30,7 +33,7 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
     // At this rate a key lasts eleven seconds, which is enough to stage the next key even if an
     // election comes first.
     let loud = rig.traffic("m-1", "m-2", 1_000).expect("traffic");
-    let changed = Rig::wait_for("a key before its time", LIMIT, || {
+    let changed = Rig::wait_for("an early key change", LIMIT, || {
         Ok((rig.active_spi("m-3")? != before).then(Instant::now))
     })
     .expect("another key by volume");
@@ -38,7 +41,7 @@ fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
     assert!(elapsed < LIFETIME - Duration::from_secs(5), "{elapsed:?}");
     // The replacement key must expire by volume too.
     let second = rig.active_spi("m-3").expect("status");
-    Rig::wait_for("one more", LIMIT, || {
+    Rig::wait_for("a second key change", LIMIT, || {
         Ok((rig.active_spi("m-3")? != second).then_some(()))
     })
     .expect("another key by volume");

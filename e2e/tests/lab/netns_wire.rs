@@ -244,7 +244,7 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
     let recording = rig.record().expect("capture");
     rig.heal("m-1").expect("heal");
     // The queried key server may lag behind the key server that handled the registration, so poll.
-    Rig::wait_for("the member at its outer address", LIMIT, || {
+    Rig::wait_for("the member at its public address", LIMIT, || {
         let rows = rig.member_rows()?;
         let mut own = rows.iter().filter(|row| row.identity.contains("m-1."));
         let outer = own.any(|row| row.address.ip().to_string() == outside);
@@ -321,8 +321,8 @@ fn members_begin_with_the_first_key_server_whichever_is_primary() {
 fn in_an_idle_group_the_primary_speaks_and_the_others_only_answer() {
     let rig = Rig::up(&example("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
     // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
-    Rig::wait_for("idle seconds", LIMIT, || only_the_primary_speaks(&rig))
-        .expect("only one speaks");
+    Rig::wait_for("an idle period", LIMIT, || only_the_primary_speaks(&rig))
+        .expect("only the primary sends Raft requests");
 }
 
 /// Captures Raft traffic for three seconds. Fails unless the primary sends all requests and
@@ -347,7 +347,7 @@ fn only_the_primary_speaks(rig: &Rig) -> anyhow::Result<Option<()>> {
     anyhow::ensure!(
         announcements.iter().all(|packet| packet.source == primary)
             && answers.iter().all(|packet| packet.destination == primary),
-        "{primary} leads, and others spoke as well"
+        "key servers other than the primary {primary} sent Raft requests"
     );
     for other in addresses(rig, false)
         .into_iter()
@@ -357,7 +357,10 @@ fn only_the_primary_speaks(rig: &Rig) -> anyhow::Result<Option<()>> {
             .iter()
             .filter(|packet| packet.is_between(primary, other));
         let count = told.count();
-        anyhow::ensure!(count >= 5, "{other} hears the primary {count} times");
+        anyhow::ensure!(
+            count >= 5,
+            "{other} received only {count} heartbeats from the primary"
+        );
     }
     Ok(Some(()))
 }

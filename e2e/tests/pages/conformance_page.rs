@@ -97,7 +97,7 @@ fn every_named_test_exists() {
     }
     assert!(
         missing.is_empty(),
-        "{PAGE} names tests that are not there: {missing:#?}"
+        "{PAGE} names tests that do not exist: {missing:#?}"
     );
 }
 

@@ -129,7 +129,7 @@ fn every_link_leads_somewhere() {
             let target = if file.is_empty() {
                 path.clone()
             } else {
-                path.parent().expect("a folder").join(file)
+                path.parent().expect("a parent directory").join(file)
             };
             if !target.exists() {
                 broken.push(format!("{}: {link}", short(&path)));
@@ -154,7 +154,7 @@ fn every_page_of_the_book_is_in_its_list() {
         .map(|link| docs.join(link))
         .collect();
     for page in &named {
-        assert!(page.is_file(), "{} is not there", short(page));
+        assert!(page.is_file(), "{} does not exist", short(page));
     }
     for (path, _) in pages() {
         let of_book = path.starts_with(&docs) && !path.ends_with("SUMMARY.md");
@@ -302,7 +302,7 @@ fn figures_in_pages_are_published() {
     ];
     let published: BTreeSet<String> = all
         .into_iter()
-        .flat_map(|metrics| metrics.expect("figures"))
+        .flat_map(|metrics| metrics.expect("metrics"))
         .flat_map(|(name, metric)| metric.series.into_iter().chain([name]))
         .collect();
     let mut unknown = Vec::new();
@@ -384,14 +384,14 @@ fn every_event_has_its_row_and_every_known_event_of_get_vpn_is_found() {
         operator::messages::ALL,
     ] {
         let codes: BTreeSet<&str> = messages.iter().map(|message| message.code).collect();
-        assert_eq!(codes.len(), messages.len(), "a code of two events");
+        assert_eq!(codes.len(), messages.len(), "two messages share a code");
         for message in messages {
             let row = format!("| `{}` | {:?} |", message.code, message.severity);
-            assert!(page.contains(&row), "no row begins `{row}`");
+            assert!(page.contains(&row), "no table row starts with `{row}`");
         }
     }
     for name in KNOWN_EVENTS {
-        assert!(page.contains(name), "{name}: neither here nor excluded");
+        assert!(page.contains(name), "messages.md does not mention {name}");
     }
 }
 

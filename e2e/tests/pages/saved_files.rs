@@ -17,9 +17,12 @@ fn saved(text: &str) -> [(&'static str, Vec<u8>); 6] {
         ("UTF-8", text.as_bytes().to_vec()),
         ("Latin-1", latin.collect()),
         ("UTF-16", wide(text, u16::to_le_bytes)),
-        ("marked UTF-16", wide(&marked, u16::to_le_bytes)),
-        ("marked big-endian UTF-16", wide(&marked, u16::to_be_bytes)),
-        ("marked UTF-8", marked.into_bytes()),
+        ("UTF-16 with BOM", wide(&marked, u16::to_le_bytes)),
+        (
+            "big-endian UTF-16 with BOM",
+            wide(&marked, u16::to_be_bytes),
+        ),
+        ("UTF-8 with BOM", marked.into_bytes()),
     ]
 }
 
@@ -96,7 +99,7 @@ const MEMBER: &str = "# Köln\nname: edge\ninterfaces: [eth0]\nidentity: { type:
 
 /// Writes one sample of each kind of input file to `directory`.
 fn samples(home: &Path) -> Vec<Sample> {
-    let authority = Authority::new("authority").expect("an authority");
+    let authority = Authority::new("authority").expect("a CA");
     let names = ["ks-0", "ks.example", "edge.example"].map(str::to_owned);
     let subject = Subject {
         common_name: "own".to_owned(),

@@ -83,11 +83,7 @@ mod tests {
     fn public_values_that_give_the_secret_away_are_refused() {
         let private = PrivateValue::new(&mut constant_entropy(0));
         let value = |number: &U2048| -> [u8; LENGTH] {
-            number
-                .to_be_bytes()
-                .as_ref()
-                .try_into()
-                .expect("256 octets")
+            number.to_be_bytes().as_ref().try_into().expect("256 bytes")
         };
         let prime = *PRIME.as_ref();
         for (refused, allowed) in [

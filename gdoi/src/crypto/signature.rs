@@ -79,7 +79,7 @@ const SHA256_PREFIX: [u8; 19] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// The key is not a DER-encoded RSA key.
-    #[error("a key that signs for GDOI must be an RSA key in DER")]
+    #[error("a GDOI signing key must be a DER-encoded RSA key")]
     Key,
     /// The key is too short.
     #[error("the RSA key has {bits} bits, at least {LEAST_BITS} are needed")]

@@ -37,7 +37,7 @@ pub enum InitiatorError {
         notified: Option<NotifyType>,
     },
     /// Certificate authentication of the key server failed.
-    #[error("the key server is not accepted: {0}")]
+    #[error("failed to authenticate the key server: {0}")]
     KeyServerProof(ProofError),
     /// The group policy is unusable. The second field lists the traffic that the policy requires to
     /// be protected.
@@ -56,16 +56,18 @@ pub enum InitiatorError {
 fn hint(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {
-            ": it is not there, has no pre-shared key for our address, or accepts none of our algorithms"
+            ": it is unreachable, has no pre-shared key for our address, or accepts none of our algorithms"
         }
         (ExchangeType::MAIN_MODE, 5) => {
-            ": it has another pre-shared key for our address, or does not accept our identity or certificate"
+            ": it has a different pre-shared key for our address, or does not accept our identity or certificate"
         }
-        (ExchangeType::GROUPKEY_PULL, 1) => ": it does not have the group, or refuses us",
+        (ExchangeType::GROUPKEY_PULL, 1) => ": it does not serve the group, or rejects this member",
         _ => "",
     }
 }
 
 fn said(notified: Option<NotifyType>) -> String {
-    notified.map_or_else(String::new, |notified| format!("; it notified {notified}"))
+    notified.map_or_else(String::new, |notified| {
+        format!("; received notification {notified}")
+    })
 }

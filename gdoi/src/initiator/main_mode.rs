@@ -144,7 +144,8 @@ impl Initiator {
     ) {
         self.cookies = cookies;
         let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
-            let error = InitiatorError::Configuration("the random source gives no private value");
+            let error =
+                InitiatorError::Configuration("failed to generate a Diffie-Hellman private key");
             return self.fail(turn, error);
         };
         let mut nonce = vec![0; NONCE_LENGTH];

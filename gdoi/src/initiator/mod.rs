@@ -267,7 +267,7 @@ impl Initiator {
         message: Result<Vec<u8>, WriteError>,
     ) {
         let Ok(message) = message else {
-            let error = InitiatorError::Configuration("a message does not fit its format");
+            let error = InitiatorError::Configuration("a message cannot be encoded");
             return self.fail(turn, error);
         };
         self.transmit(message.clone());

@@ -205,14 +205,18 @@ mod tests {
         for at in [20, 28, asked.len() - 1] {
             let mut forged = asked.clone();
             forged[at] ^= 1;
-            assert_eq!(hear(&mut other, &forged), None, "octet {at}");
+            assert_eq!(hear(&mut other, &forged), None, "byte {at}");
         }
         let Some(Said::AreYouThere(answer)) = hear(&mut other, &asked) else {
             panic!("not answered")
         };
         let here = Said::Notified(NotifyType::I_AM_HERE);
         assert_eq!(hear(&mut one, &answer), Some(here));
-        assert_eq!(hear(&mut other, &asked), None, "a copy");
+        assert_eq!(
+            hear(&mut other, &asked),
+            None,
+            "a replayed request must be ignored"
+        );
     }
 
     #[test]

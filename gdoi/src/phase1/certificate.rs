@@ -32,7 +32,7 @@ pub struct Credentials {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
     /// The ID or signature payload is missing or malformed.
-    #[error("no proof by certificate: {0}")]
+    #[error("missing or malformed certificate authentication payload: {0}")]
     Malformed(#[from] WireError),
     /// The certificate, its chain or its name is not acceptable.
     #[error("certificate not accepted: {0}")]
@@ -93,7 +93,7 @@ impl Credentials {
         let proof = keys.proof(role, exchanged, &identity);
         let signature = self.key.sign_proof(proof.as_bytes(), entropy);
         let signature =
-            signature.map_err(|_| WriteError::invalid("signature", "a key that signs"))?;
+            signature.map_err(|_| WriteError::invalid("signature", "a usable signing key"))?;
         let mut chain = Chain::new();
         chain.push_octets(PayloadType::IDENTIFICATION, &identity)?;
         push_encoded(&mut chain, PayloadType::CERTIFICATE, &self.chain)?;

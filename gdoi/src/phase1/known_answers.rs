@@ -53,7 +53,7 @@ impl Values {
 
 fn cookies(octets: &[u8]) -> Cookies {
     let (initiator, responder) = octets.split_at(8);
-    let half = |octets: &[u8]| IkeSpi(octets.try_into().expect("8 octets"));
+    let half = |octets: &[u8]| IkeSpi(octets.try_into().expect("8 bytes"));
     Cookies {
         initiator: half(initiator),
         responder: half(responder),
@@ -177,7 +177,7 @@ fn replay(values: &mut Values, secrets: &Values, datagrams: &[Vec<u8>]) {
     let offer = payloads.one(PayloadType::SECURITY_ASSOCIATION);
     let offer = Phase1Offer::parse(&offer.expect("an SA")).expect("an offer");
     let (proposal, _) =
-        choose(&offer, &Proposal::ALL, super::Method::PreSharedKey).expect("a proposal of ours");
+        choose(&offer, &Proposal::ALL, super::Method::PreSharedKey).expect("a supported proposal");
     let pre_shared_key = Secret::from_slice(secrets.get("pre-shared key"));
     let keys = Keys::new(proposal, Some(&pre_shared_key), &shared, &exchanged).expect("keys");
     let mut last = keys.first_iv(&exchanged);
@@ -186,7 +186,9 @@ fn replay(values: &mut Values, secrets: &Values, datagrams: &[Vec<u8>]) {
         values.expect(&format!("IV of main mode {number}"), &last);
         let (header, datagram) = &main_mode[number - 1];
         let proof = read_proof(&keys, role, &exchanged, last, header, datagram);
-        let (_, next) = proof.expect("readable").expect("a right proof");
+        let (_, next) = proof
+            .expect("readable")
+            .expect("a valid authentication hash");
         last = next;
     }
     let registration = replay_pull(values, proposal, &keys, last, &session[6..10]);
@@ -250,7 +252,9 @@ fn replay_pushes(registration: &Registration, datagrams: &[Vec<u8>]) {
             let Ok(Received::Accepted(accepted)) = received else {
                 panic!("not accepted: {received:?}");
             };
-            let answer = accepted.acknowledgement.expect("it is wanted");
+            let answer = accepted
+                .acknowledgement
+                .expect("the KEK policy requests acknowledgements");
             assert!(datagrams.contains(&answer), "rekey {}", accepted.sequence);
             assert!(acknowledgement::parse(&answer).is_ok());
             taken += 1;

@@ -10,23 +10,23 @@ use crate::wire::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal, Write
 
 const KEY_IKE: u8 = 1;
 
-const ENCRYPTION: Choice<()> = Choice::new(1, "encryption", "7, AES-CBC", &[(7, ())]);
+const ENCRYPTION: Choice<()> = Choice::new(1, "encryption", "7 (AES-CBC)", &[(7, ())]);
 const HASH: Choice<HashAlgorithm> = Choice::new(
     2,
     "hash",
-    "2, SHA-1, or 4, SHA-256",
+    "2 (SHA-1) or 4 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (4, HashAlgorithm::Sha256)],
 );
 const AUTHENTICATION: Choice<Method> = Choice::new(
     3,
     "authentication",
-    "1, a pre-shared key, or 3, RSA signatures",
+    "1 (pre-shared key) or 3 (RSA signatures)",
     &[(1, Method::PreSharedKey), (3, Method::Signature)],
 );
 const GROUP: Choice<KeyExchangeGroup> = Choice::new(
     4,
     "group",
-    "14, MODP-2048, or 19, P-256",
+    "14 (MODP-2048) or 19 (P-256)",
     &[
         (14, KeyExchangeGroup::Modp2048),
         (19, KeyExchangeGroup::P256),
@@ -95,7 +95,7 @@ impl Proposal {
     fn parse(transform: &[u8]) -> Result<(Self, Method), ParseError> {
         let mut reader = Reader::new(transform);
         reader.u8("transform number")?;
-        expect(&mut reader, "transform ID", KEY_IKE, "1, KEY_IKE")?;
+        expect(&mut reader, "transform ID", KEY_IKE, "1 (KEY_IKE)")?;
         reader.take("transform reserved", 2)?;
         let attributes = Attributes::parse(&mut reader)?;
         ENCRYPTION.required(&attributes)?;

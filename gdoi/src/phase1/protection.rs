@@ -60,7 +60,7 @@ impl Protection {
     ) -> Result<(Vec<u8>, Iv), WriteError> {
         let failed = WriteError::Invalid {
             field: "encrypted message",
-            expected: "something that can be encrypted",
+            expected: "a non-empty plaintext that the cipher accepts",
         };
         let encrypted = self.cipher.encrypt(&iv, chain.octets()).ok_or(failed)?;
         let header = Header {

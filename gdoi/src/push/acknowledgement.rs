@@ -60,7 +60,7 @@ pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
         let (field, found) = (Field::at("exchange type", 18), header.exchange.0);
-        return Err(field.invalid("35, GROUPKEY-PUSH-ACK", found).into());
+        return Err(field.invalid("35 (GROUPKEY-PUSH-ACK)", found).into());
     }
     let payloads = clear_payloads(&header, message)?;
     let (hash, covered) = payloads.hashed()?;

@@ -15,7 +15,7 @@ pub enum PushError {
     #[error("malformed message")]
     Malformed,
     /// The sequence number is not greater than the last accepted one.
-    #[error("replayed: number {sequence}, {last} was the last")]
+    #[error("replayed sequence number {sequence} (last accepted: {last})")]
     Replayed {
         /// Sequence number of the rejected message.
         sequence: u32,
@@ -27,11 +27,11 @@ pub enum PushError {
     Signature,
     /// The message has a valid signature, but is malformed or carries an unsupported policy. Its
     /// sequence number is consumed, so the member must register again.
-    #[error("authentic, but not usable: {0}")]
+    #[error("authenticated rekey is malformed or unsupported: {0}")]
     Unreadable(#[from] WireError),
     /// The message has a valid signature, but its keys do not match the policy. Its sequence number
     /// is consumed, so the member must register again.
-    #[error("content not acceptable: {0}")]
+    #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// The KEK of a registration cannot be used.
     #[error("the registration's KEK cannot be used: {0}")]

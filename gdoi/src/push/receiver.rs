@@ -63,12 +63,12 @@ impl Held {
         keys: &KekKeys,
         inherited: Option<&VerifyingKey>,
     ) -> Result<Self, &'static str> {
-        let kek = Kek::new(keys.spi, &keys.iv_and_key).ok_or("its key has a wrong length")?;
+        let kek = Kek::new(keys.spi, &keys.iv_and_key).ok_or("invalid KEK length")?;
         let signature_key = match (&keys.signature_key, inherited) {
             (Some(der), _) => VerifyingKey::from_spki(der)
                 .map_err(|_| "rekeys must be signed with an RSA key of 2048 bits or more")?,
             (None, Some(inherited)) => inherited.clone(),
-            (None, None) => return Err("the key that verifies rekeys is missing"),
+            (None, None) => return Err("the public key for verifying rekey signatures is missing"),
         };
         Ok(Self {
             kek,

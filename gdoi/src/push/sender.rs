@@ -29,13 +29,13 @@ pub struct PushMessage<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
     /// The keys do not match the policy. Contains the violated rule.
-    #[error("the keys of a rekey do not fit: {0}")]
+    #[error("invalid keys in rekey: {0}")]
     Keys(&'static str),
     /// A payload cannot be encoded, or the message is too large for a datagram.
-    #[error("the message cannot be written: {0}")]
+    #[error("failed to encode the rekey message: {0}")]
     Write(#[from] WriteError),
     /// Signing failed.
-    #[error("the message cannot be signed")]
+    #[error("failed to sign the rekey message")]
     Sign(#[from] SignatureError),
 }
 

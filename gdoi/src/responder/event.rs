@@ -91,7 +91,9 @@ pub enum RejectReason {
     #[error("no pre-shared key for this address")]
     UnknownAddress,
     /// The peer proposes certificate authentication, but the key server has no RSA certificate.
-    #[error("the peer wants certificates, and this key server has none with an RSA key")]
+    #[error(
+        "the peer requests certificate authentication, but this key server has no RSA certificate"
+    )]
     NoCertificate,
     /// None of the peer's proposals is acceptable.
     #[error("no proposal chosen")]
@@ -100,26 +102,26 @@ pub enum RejectReason {
     #[error("invalid key exchange data")]
     KeyExchange,
     /// The limit on half-open SAs was reached.
-    #[error("too many half-open associations")]
+    #[error("too many half-open phase 1 SAs")]
     HalfOpenLimit,
     /// The limit on established SAs was reached.
-    #[error("too many associations")]
+    #[error("too many phase 1 SAs")]
     AssociationLimit,
     /// The SA has reached its limit on the number of exchanges.
-    #[error("too many exchanges over one association")]
+    #[error("too many exchanges on one phase 1 SA")]
     ExchangeLimit,
     /// The peer uses a different pre-shared key, or the message was modified in transit.
-    #[error("authentication failed: another pre-shared key?")]
+    #[error("authentication failed: possible pre-shared key mismatch")]
     Authentication,
     /// The peer's certificate or signature is not acceptable.
     #[error("authentication failed: {0}")]
     Certificate(ProofError),
     /// The claimed identity is not allowed for the peer's address.
-    #[error("the identity does not belong to the address")]
+    #[error("the peer's identity is not allowed for its address")]
     Identity,
     /// The exchange type is not supported. Aggressive mode would expose the pre-shared key to
     /// offline dictionary attacks.
-    #[error("{0} is not accepted")]
+    #[error("exchange type {0} is not accepted")]
     Exchange(ExchangeType),
 }
 
@@ -147,12 +149,12 @@ impl RejectReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
     /// The registration expects a different response, or its SA no longer exists.
-    #[error("the registration does not wait for this answer")]
+    #[error("the registration is stale or expects a different response")]
     Stale,
     /// The keys do not match the offered policy. Contains the violated rule.
     #[error("the keys cannot be delivered: {0}")]
     Keys(&'static str),
     /// The policy or the keys cannot be encoded.
-    #[error("the answer cannot be written: {0}")]
+    #[error("failed to encode the response: {0}")]
     Encoding(#[from] WriteError),
 }

@@ -24,7 +24,7 @@ impl Attribute<'_> {
         let digits = self.value.get(zeros..).unwrap_or_default();
         if digits.len() > 4 {
             let field = Field::at(field, self.offset);
-            return Err(field.wrong_length("at most 4 octets", self.value.len()));
+            return Err(field.wrong_length("at most 4 bytes", self.value.len()));
         }
         let number = digits.iter();
         Ok(number.fold(0, |number, octet| number << 8 | u32::from(*octet)))

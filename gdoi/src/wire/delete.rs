@@ -54,7 +54,7 @@ impl Delete {
                 Self::Associations(all(&mut reader, count, cookies)?)
             }
             _ => {
-                let expected = "0 with SPIs of 16 octets, or 1 with SPIs of 4 or 16";
+                let expected = "0 with SPIs of 16 bytes, or 1 with SPIs of 4 or 16";
                 return Err(field.invalid(expected, protocol).into());
             }
         };

@@ -50,7 +50,7 @@ impl Endpoint {
                     _ => None,
                 }
             });
-        let expected = "an address (1, 5), a subnet with a mask of ones and then zeros (4, 6), or a range (7, 8), each with its length";
+        let expected = "an address (1, 5), a subnet with a contiguous mask (4, 6), or a range (7, 8), with the matching length";
         let addresses = addresses.ok_or(place.invalid(expected, id_type))?;
         Ok(Self { addresses, port })
     }

@@ -101,7 +101,7 @@ impl GroupPolicy {
                 PayloadType::GROUP_ASSOCIATED_POLICY,
                 PayloadType::TEK_POLICY,
             ],
-            "15, SA KEK, 16, SA TEK, or 22, GAP",
+            "15 (SA KEK), 16 (SA TEK) or 22 (GAP)",
         )?;
         let kek = inner.at_most_one(PayloadType::KEK_POLICY)?;
         let group_wide = inner.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
@@ -138,7 +138,7 @@ impl GroupPolicy {
         if repeats {
             return Err(WriteError::Invalid {
                 field: "SPI of a TEK for AES-GCM",
-                expected: "that of one SA TEK only",
+                expected: "unique among the SA TEK payloads",
             });
         }
         let mut inner = Chain::new();

@@ -11,23 +11,24 @@ use crate::crypto::{AesKeyLength, HashAlgorithm};
 
 const UDP: u8 = 17;
 
-const ALGORITHM: Choice<()> = Choice::new(2, "KEK algorithm", "3, AES-CBC", &[(3, ())]);
+const ALGORITHM: Choice<()> = Choice::new(2, "KEK algorithm", "3 (AES-CBC)", &[(3, ())]);
 const KEY_LENGTH: Choice<AesKeyLength> =
     Choice::new(3, "KEK key length", "128 or 256", AesKeyLength::BY_BITS);
 const LIFETIME: u16 = 4;
 const SIGNATURE_HASH: Choice<HashAlgorithm> = Choice::new(
     5,
     "hash of rekey signatures",
-    "2, SHA-1, or 3, SHA-256",
+    "2 (SHA-1) or 3 (SHA-256)",
     &[(2, HashAlgorithm::Sha1), (3, HashAlgorithm::Sha256)],
 );
-const SIGNATURE: Choice<()> = Choice::new(6, "algorithm of rekey signatures", "1, RSA", &[(1, ())]);
+const SIGNATURE: Choice<()> =
+    Choice::new(6, "algorithm of rekey signatures", "1 (RSA)", &[(1, ())]);
 const SIGNATURE_KEY_LENGTH: u16 = 7;
 /// The attribute that requests rekey acknowledgements (RFC 8263 §2).
 const ACKNOWLEDGEMENT: Choice<()> = Choice::new(
     9,
     "acknowledgement of rekeys",
-    "1, HMAC-SHA-256 with the KEK",
+    "1 (HMAC-SHA-256 with the KEK)",
     &[(1, ())],
 );
 /// First attribute type in the private-use range. These attributes are ignored, because the ones
@@ -68,7 +69,7 @@ impl KekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect(&mut reader, "SA KEK protocol", UDP, "17, UDP")?;
+        expect(&mut reader, "SA KEK protocol", UDP, "17 (UDP)")?;
         let source = Endpoint::parse(&mut reader, "SA KEK source")?;
         let destination = Endpoint::parse(&mut reader, "SA KEK destination")?;
         let spi = RekeySpi(reader.array("SPI of the KEK")?);

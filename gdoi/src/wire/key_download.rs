@@ -96,7 +96,7 @@ impl KeyDownload {
     fn take_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
         let field = reader.field("type of a key packet");
         let packet_type = reader.u8(field.name)?;
-        reader.u8("reserved octet of a key packet")?;
+        reader.u8("reserved byte of a key packet")?;
         let mut packet = reader.length_prefixed("key packet")?;
         let size = packet.u8("SPI size of a key packet")?;
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
@@ -132,7 +132,7 @@ impl KeyDownload {
             }
             (SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
             _ => {
-                let expected = "1, TEK, 2, KEK, or 4, Sender-IDs, with an SPI of 4, 16 or 0 octets";
+                let expected = "1 (TEK), 2 (KEK) or 4 (Sender-IDs) with an SPI of 4, 16 or 0 bytes";
                 return Err(field.invalid(expected, packet_type));
             }
         }
@@ -205,7 +205,7 @@ impl SenderIds {
         let values = attributes.iter().filter(|it| it.number == SENDER_ID);
         let values = values.map(|it| match it.as_number("Sender-ID")? {
             value if u64::from(value) >> bits == 0 => Ok(value),
-            value => Err(it.invalid("Sender-ID", "a number of as many bits as it has", value)),
+            value => Err(it.invalid("Sender-ID", "a value that fits the Sender-ID width", value)),
         });
         let values = values.collect::<Result<_, _>>()?;
         Ok(Self { bits, values })

@@ -69,7 +69,7 @@ impl<'a> Payloads<'a> {
             let start = reader.offset();
             let before = octets.get(start - offset..).unwrap_or_default();
             let next = PayloadType(reader.u8("next payload")?);
-            reader.u8("reserved octet of a payload")?;
+            reader.u8("reserved byte of a payload")?;
             let body = reader.length_prefixed("payload")?;
             let length = GENERIC_HEADER.saturating_add(body.remaining());
             payloads.push(Payload {

@@ -49,7 +49,7 @@ impl Phase1Offer {
         let doi = reader.u32("DOI")?;
         let situation = reader.u32("situation")?;
         let inner = Payloads::inside(PayloadType::PROPOSAL, reader)?;
-        inner.only(&[PayloadType::PROPOSAL], "2, a proposal")?;
+        inner.only(&[PayloadType::PROPOSAL], "2 (Proposal)")?;
         let proposals = inner
             .iter()
             .map(Phase1Proposal::parse)
@@ -87,10 +87,10 @@ impl Phase1Proposal {
         let count = usize::from(reader.u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let inner = Payloads::inside(PayloadType::TRANSFORM, reader)?;
-        inner.only(&[PayloadType::TRANSFORM], "3, a transform")?;
+        inner.only(&[PayloadType::TRANSFORM], "3 (Transform)")?;
         let transforms: Vec<_> = inner.iter().map(|it| it.body().to_vec()).collect();
         if transforms.len() != count {
-            let expected = "that of the transforms in the proposal";
+            let expected = "the number of transforms in the proposal";
             return Err(count_field.wrong_length(expected, count).into());
         }
         Ok(Self {

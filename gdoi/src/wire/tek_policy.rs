@@ -21,13 +21,13 @@ const KILOBYTES: u32 = 2;
 const ENCAPSULATION: Choice<Encapsulation> = Choice::new(
     4,
     "encapsulation mode",
-    "1, tunnel, or 2, transport",
+    "1 (tunnel) or 2 (transport)",
     &[(1, Encapsulation::Tunnel), (2, Encapsulation::Transport)],
 );
 const AUTHENTICATION: Choice<HashAlgorithm> = Choice::new(
     5,
     "ESP authentication algorithm",
-    "2, HMAC-SHA-1, or 5, HMAC-SHA-256",
+    "2 (HMAC-SHA-1) or 5 (HMAC-SHA-256)",
     &[(2, HashAlgorithm::Sha1), (5, HashAlgorithm::Sha256)],
 );
 const KEY_LENGTH: Choice<AesKeyLength> =
@@ -151,7 +151,7 @@ impl TekPolicy {
     /// [`WireError::UnknownAttribute`].
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        expect(&mut reader, "SA TEK protocol-ID", ESP, "1, ESP")?;
+        expect(&mut reader, "SA TEK protocol-ID", ESP, "1 (ESP)")?;
         let protocol = reader.u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
@@ -169,7 +169,7 @@ impl TekPolicy {
             (AES_GCM_16, None) => EspTransform::AesGcm(key_length),
             (AES_CBC, Some(hash)) => EspTransform::AesCbc(key_length, hash),
             (other, _) => {
-                let expected = "20, AES-GCM with an ICV of 16 octets and no authentication algorithm, or 12, AES-CBC with one";
+                let expected = "20 (AES-GCM, 16-byte ICV) without an authentication algorithm, or 12 (AES-CBC) with one";
                 return Err(transform_field.invalid(expected, other).into());
             }
         };
@@ -233,7 +233,7 @@ fn lifetimes(attributes: &Attributes<'_>) -> Result<(Option<u32>, Option<u32>), 
             SECONDS => seconds = value,
             KILOBYTES => kilobytes = value,
             other => {
-                return Err(life_type.invalid("life type", "1, seconds, or 2, kilobytes", other));
+                return Err(life_type.invalid("life type", "1 (seconds) or 2 (kilobytes)", other));
             }
         }
     }

@@ -59,7 +59,12 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
         let Ok(Received::Accepted(accepted)) = received else {
             panic!("not accepted: {received:?}")
         };
-        [datagram, accepted.acknowledgement.expect("it is wanted")]
+        [
+            datagram,
+            accepted
+                .acknowledgement
+                .expect("the KEK policy requests acknowledgements"),
+        ]
     });
     exchanged.into_iter().flatten().collect()
 }
@@ -84,7 +89,7 @@ fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
             hex::encode(&pair.wire[0].1[..8]),
             hex::encode(private)
         );
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("a temporary directory");
         let file = |name: &str, content: &[u8]| {
             let path = folder.path().join(name);
             fs::write(&path, content).expect("a file");

@@ -24,7 +24,7 @@ fn read<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload<'_>) 
 }
 
 fn spi() -> RekeySpi {
-    RekeySpi(known("SPI of the KEK").try_into().expect("16 octets"))
+    RekeySpi(known("SPI of the KEK").try_into().expect("16 bytes"))
 }
 
 fn kek() -> Kek {
@@ -68,7 +68,9 @@ fn rekeys_are_read_acknowledged_and_built_to_the_octet_in_either_form() {
             panic!("one TEK")
         };
         assert!(tek.encryption.matches(&known("key and salt of the TEK")));
-        let answer = accepted.acknowledgement.expect("it is wanted");
+        let answer = accepted
+            .acknowledgement
+            .expect("the KEK policy requests acknowledgements");
         assert_eq!(answer, known("PUSH-ACK of 512 bits"));
 
         let form = SignatureForm {

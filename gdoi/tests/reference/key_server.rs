@@ -117,7 +117,10 @@ impl KeyServer {
 
     fn handle_acknowledgement(&mut self, datagram: &[u8]) {
         let answer = acknowledgement::parse(datagram).expect("well-formed");
-        assert!(answer.verify(&group::kek(answer.spi)), "a right hash");
+        assert!(
+            answer.verify(&group::kek(answer.spi)),
+            "invalid acknowledgement hash"
+        );
         self.acknowledged.insert((answer.spi, answer.sequence));
     }
 

@@ -116,12 +116,12 @@ impl Process {
 
     /// Returns whether the process exited successfully, or `None` if it is still running.
     pub(crate) fn ended(&mut self) -> Option<bool> {
-        let status = self.0.try_wait().expect("our own program");
+        let status = self.0.try_wait().expect("the child's exit status");
         status.map(|status| status.success())
     }
 
     pub(crate) fn id(&self) -> nix::unistd::Pid {
-        nix::unistd::Pid::from_raw(self.0.id().try_into().expect("a process number"))
+        nix::unistd::Pid::from_raw(self.0.id().try_into().expect("a valid PID"))
     }
 }
 
@@ -157,7 +157,7 @@ impl Port {
             &mut waiting,
             PollTimeout::try_from(wait).expect("a short time"),
         )
-        .expect("our own sockets");
+        .expect("poll succeeds");
         let ready = waiting.map(|it| it.any().unwrap_or(false));
         let (socket, _) = self.sockets.iter().zip(ready).find(|(_, ready)| *ready)?;
         let mut octets = vec![0; 65_535];

@@ -65,7 +65,7 @@ fn members_with_oddities_register_and_take_rekeys() {
         }
         assert_eq!(server.closed, usize::from(odd.contains(&"leave")));
         let mut ended = None;
-        server.serve("end of the member", |_| {
+        server.serve("member exit", |_| {
             ended = member.ended();
             ended.is_some()
         });
@@ -95,7 +95,7 @@ fn key_servers_with_oddities_are_registered_with_and_their_rekeys_taken() {
         let mut server = start(&network, "key-server", odd);
         let mut member = Member::new(port);
         let mut ended = None;
-        member.run("end of the key server", |_| {
+        member.run("key server exit", |_| {
             ended = server.ended();
             ended.is_some()
         });

@@ -20,7 +20,7 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
     let server = network.start(SERVER, "peer.py", &arguments);
     let mut member = Member::new(port);
     member.run("registration", |member| member.registration.is_some());
-    let registration = member.registration.as_ref().expect("it is there");
+    let registration = member.registration.as_ref().expect("a registration");
     assert_eq!(registration.policy.teks.len(), 1);
     assert_eq!(
         registration.keys.sender_ids.as_ref().map(|ids| ids.bits),
@@ -37,7 +37,7 @@ fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
     });
     assert!(member.rekeys.iter().any(|it| it.new_kek.is_some()));
     // The script deletes all TEKs when it shuts down.
-    kill(server.id(), Signal::SIGTERM).expect("our own program");
+    kill(server.id(), Signal::SIGTERM).expect("the child can be signalled");
     member.run("deletion", |member| {
         let last = member.rekeys.last();
         last.is_some_and(|last| last.deletes.all_teks)

@@ -33,7 +33,7 @@ pub struct OpenError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AeadError {
     /// The keying material is not exactly as long as the key plus the salt.
-    #[error("keying material of {found} octets, {expected} needed")]
+    #[error("invalid keying material length: expected {expected} bytes, found {found}")]
     KeyLength {
         /// Combined length of the key and salt in bytes.
         expected: usize,

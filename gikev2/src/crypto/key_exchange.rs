@@ -29,7 +29,7 @@ pub enum KeyExchangeError {
     #[error("key exchange method {0} is not supported")]
     Unsupported(KeyExchangeMethod),
     /// The peer's public value has the wrong length for the method.
-    #[error("public value of {method}: {expected} octets needed, {found} found")]
+    #[error("invalid {method} public value length: expected {expected} bytes, found {found}")]
     Length {
         /// The key exchange method.
         method: KeyExchangeMethod,
@@ -42,7 +42,7 @@ pub enum KeyExchangeError {
     #[error("public value of {0} is not valid")]
     InvalidPublicValue(KeyExchangeMethod),
     /// The random source did not produce a valid private value.
-    #[error("random source gave no valid private value for {0}")]
+    #[error("failed to generate a valid private value for {0}")]
     Entropy(KeyExchangeMethod),
 }
 

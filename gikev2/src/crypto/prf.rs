@@ -19,7 +19,7 @@ pub enum Prf {
 
 /// The requested prf+ output exceeds the limit of 255 blocks (RFC 7296 §2.13).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("prf+ cannot produce {length} octets")]
+#[error("prf+ cannot produce {length} bytes")]
 pub struct TooLong {
     /// Requested output length in bytes.
     pub length: usize,

@@ -119,7 +119,7 @@ pub enum SignatureError {
     #[error("the private key is not an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PrivateKey,
     /// The public key is not a SubjectPublicKeyInfo of a supported type.
-    #[error("the public key is not one of an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
+    #[error("the public key is not an RSA, ECDSA P-256, ECDSA P-384 or Ed25519 key")]
     PublicKey,
     /// The RSA key is too short.
     #[error("the RSA key has {bits} bits, at least {LEAST_RSA_BITS} are needed")]

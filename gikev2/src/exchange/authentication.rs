@@ -103,7 +103,7 @@ pub enum Credentials {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthenticationError {
     /// There is no AUTH or identification payload.
-    #[error("no proof of identity")]
+    #[error("missing AUTH or ID payload")]
     Missing,
     /// The authentication method is not accepted.
     #[error("authentication method {0} is not accepted")]
@@ -124,7 +124,7 @@ pub enum AuthenticationError {
     #[error("the identity is not one of the allowed key servers")]
     IdentityNotAllowed,
     /// The peer does not support the local key's signature hash, or signing failed.
-    #[error("we cannot prove our own identity to this peer")]
+    #[error("cannot create an AUTH signature that this peer can verify")]
     Own,
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn check(
     carrier: Carrier,
 ) -> Result<(), Mismatch> {
     if gsa.policies.is_empty() {
-        return Err("a GSA without any SA");
+        return Err("the GSA payload contains no SA");
     }
     // Without USE_TRANSPORT_MODE, all data SAs use tunnel mode, the only mode that a gateway
     // supports (RFC 9838 §2.3.4).
@@ -60,9 +60,11 @@ pub(crate) fn check(
         .and_then(|policy| policy.sender_id_bits);
     match bits {
         Some(_) if carrier != Carrier::Registration => {
-            Err("GWP_SENDER_ID_BITS is only for registration")
+            Err("GWP_SENDER_ID_BITS is only allowed in a registration")
         }
-        Some(bits) if !(1..=32).contains(&bits) => Err("GWP_SENDER_ID_BITS is not 1 to 32"),
+        Some(bits) if !(1..=32).contains(&bits) => {
+            Err("GWP_SENDER_ID_BITS must be between 1 and 32")
+        }
         _ => Ok(()),
     }
 }
@@ -77,11 +79,11 @@ fn check_rekey(policy: &RekeySaPolicy, carrier: Carrier) -> Result<(), Mismatch>
     if carrier == Carrier::InbandRekey
         && (policy.initial_message_id.is_some() || !policy.next_spis.is_empty())
     {
-        return Err("attributes of multicast rekeys are not for GSA_INBAND_REKEY");
+        return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     let method = TransformType::GROUP_CONTROLLER_AUTHENTICATION;
     if policy.transform(method).is_some() != (carrier == Carrier::Registration) {
-        return Err("GCAUTH belongs into registrations and nowhere else");
+        return Err("the GCAUTH transform is required in registrations and not allowed in rekeys");
     }
     only(
         &policy.transforms,
@@ -108,10 +110,10 @@ fn check_data(
         return Err("a data SA has no lifetime");
     }
     if carrier == Carrier::InbandRekey && !policy.next_spis.is_empty() {
-        return Err("attributes of multicast rekeys are not for GSA_INBAND_REKEY");
+        return Err("multicast rekey attributes are not allowed in GSA_INBAND_REKEY");
     }
     if policy.source.addresses.is_ipv4() != policy.destination.addresses.is_ipv4() {
-        return Err("a data SA's selectors are of two address families");
+        return Err("a data SA's selectors have different address families");
     }
     only(
         &policy.transforms,
@@ -145,10 +147,10 @@ fn only(transforms: &[Transform], allowed: &[TransformType]) -> Result<(), Misma
     for transform in transforms {
         let none = transform.transform_type == TransformType::INTEGRITY && transform.id == 0;
         if !none && !allowed.contains(&transform.transform_type) {
-            return Err("a policy has a transform of a type it may not have");
+            return Err("an SA policy contains a transform type that is not allowed");
         }
         if !seen.insert(transform.transform_type) {
-            return Err("a policy has two transforms of one type");
+            return Err("an SA policy contains two transforms of the same type");
         }
     }
     Ok(())

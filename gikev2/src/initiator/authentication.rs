@@ -54,7 +54,7 @@ impl Initiator {
             Purpose::ChildlessAuthentication => {
                 if !keyed.peer.childless {
                     return Err(InitiatorError::PayloadSet(
-                        "the peer cannot do childless IKE_AUTH",
+                        "the peer does not support childless IKE_AUTH",
                     ));
                 }
                 ExchangeType::IKE_AUTH

@@ -18,13 +18,13 @@ pub enum InitiatorError {
     #[error("the key server accepts none of our algorithms")]
     NoProposalChosen,
     /// The key server requested a new cookie or key exchange method too many times.
-    #[error("the key server keeps changing its mind about cookies or key exchange methods")]
+    #[error("the key server requested a new cookie or key exchange method too many times")]
     TooManyRetries,
     /// The key server responded with an error notification.
-    #[error("the key server answered {0}")]
+    #[error("the key server responded with {0}")]
     Notified(NotifyType),
     /// The key server responded with AUTHENTICATION_FAILED.
-    #[error("the key server refused our identity or our proof of it")]
+    #[error("the key server refused our identity or credentials")]
     RefusedByPeer,
     /// The key server did not authenticate with an allowed identity.
     #[error("the key server could not be authenticated")]
@@ -33,7 +33,7 @@ pub enum InitiatorError {
     #[error("malformed message from the key server")]
     Malformed(#[source] ParseError),
     /// An authenticated message has a missing or unexpected payload.
-    #[error("wrong set of payloads from the key server: {0}")]
+    #[error("missing or unexpected payloads from the key server: {0}")]
     PayloadSet(&'static str),
     /// The policy is invalid, or the keys do not match the policy or cannot be unwrapped.
     #[error("the key server's policy and keys cannot be used: {0}")]
@@ -49,7 +49,7 @@ pub enum InitiatorError {
 fn hint(unanswered: ExchangeType) -> &'static str {
     match unanswered {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {
-            ", though it answers short messages: if large packets do not get through, give the way to it an MTU of 1280 or more"
+            ", though it answers short messages: if large packets do not get through, make sure that the path MTU is at least 1280"
         }
         _ => "",
     }

@@ -16,7 +16,7 @@ pub(super) fn read(
     request: Payloads,
 ) -> Result<InbandRekey, Mismatch> {
     if request.authentication.is_some() {
-        return Err("the IKE SA proves who sends a GSA_INBAND_REKEY: it has no AUTH");
+        return Err("an AUTH payload is not allowed in GSA_INBAND_REKEY");
     }
     let (deletes, deleted_rekey_sas) = read_deletes(&request.deletes);
     let mut rekey = InbandRekey {
@@ -31,16 +31,16 @@ pub(super) fn read(
     let (gsa, keys) = match (request.policy, request.key_download) {
         (Some(gsa), Some(keys)) => (gsa, keys),
         (None, None) if !request.deletes.is_empty() => return Ok(rekey),
-        (None, None) => return Err("neither policy nor deletion"),
-        _ => return Err("policy and keys must come together"),
+        (None, None) => return Err("the rekey has neither a GSA nor a Delete payload"),
+        _ => return Err("the GSA and KD payloads must be sent together"),
     };
     policy::check(&gsa, &rekey.notifies, Carrier::InbandRekey)?;
     if keys.member().is_some() {
-        return Err("WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not for GSA_INBAND_REKEY");
+        return Err("WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY");
     }
     let default_key = schedule
         .key_wrap_key()
-        .map_err(|_| "keys cannot be derived")?;
+        .map_err(|_| "failed to derive the key wrap key")?;
     rekey.data = download::data_keys(&gsa, &keys, &default_key)?;
     rekey.rekey = rekey_key(&gsa, &keys, &default_key)?.0;
     rekey.gsa = Some(gsa);

@@ -299,11 +299,11 @@ impl Initiator {
         payloads: &[Payload],
     ) -> Result<(), InitiatorError> {
         let (schedule, fragmentation) = (&mut keyed.schedule, keyed.peer.fragmentation);
-        let unusable = |_| InitiatorError::Configuration("a request does not fit its format");
+        let unusable = |_| InitiatorError::Configuration("failed to encode the IKE request");
         let message_id = self
             .own_requests
             .take()
-            .ok_or(InitiatorError::Configuration("message IDs are used up"))?;
+            .ok_or(InitiatorError::Configuration("message IDs are exhausted"))?;
         let chain = Chain::write(payloads).map_err(unusable)?;
         let header = self.header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {

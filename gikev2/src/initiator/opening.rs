@@ -87,8 +87,9 @@ impl Initiator {
             payloads.push(Payload::VendorId(VendorId::ours()));
         }
         let header = self.header(ExchangeType::IKE_SA_INIT, false, 0);
-        let request = write_clear(&header, &payloads)
-            .map_err(|_| InitiatorError::Configuration("the request does not fit its format"))?;
+        let request = write_clear(&header, &payloads).map_err(|_| {
+            InitiatorError::Configuration("failed to encode the IKE_SA_INIT request")
+        })?;
         opening.request = request.clone();
         self.state = State::Opening(Box::new(opening));
         self.send(turn, header.exchange, 0, vec![request], Vec::new());
@@ -222,14 +223,15 @@ impl Initiator {
         if let Some(notify) = answer.error() {
             return Err(InitiatorError::Notified(notify.notify_type));
         }
-        let missing = InitiatorError::PayloadSet("IKE_INTERMEDIATE without the expected KE");
+        let missing =
+            InitiatorError::PayloadSet("IKE_INTERMEDIATE response lacks the expected KE payload");
         let theirs = answer.key_exchange.as_ref();
         let theirs = theirs.filter(|theirs| theirs.method == key_exchange.method());
         let shared = key_exchange
             .finish(&theirs.ok_or(missing)?.data)
-            .map_err(|_| InitiatorError::PayloadSet("key exchange data are not valid"))?;
+            .map_err(|_| InitiatorError::PayloadSet("invalid public value in the KE payload"))?;
         let mixed = keyed.schedule.mix(&shared);
-        mixed.map_err(|_| InitiatorError::Keys("keys cannot be derived"))?;
+        mixed.map_err(|_| InitiatorError::Keys("failed to derive the IKE SA keys"))?;
         self.send_authentication(turn, keyed)
     }
 }

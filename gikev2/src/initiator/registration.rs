@@ -30,7 +30,7 @@ pub(super) fn unwrap_registration(
         .key_download
         .ok_or(InitiatorError::PayloadSet("no KD"))?;
     policy::check(&gsa, &answer.notifies, Carrier::Registration).map_err(InitiatorError::Keys)?;
-    let underivable = |_| InitiatorError::Keys("keys cannot be derived");
+    let underivable = |_| InitiatorError::Keys("failed to derive keys from SK_d");
     let default_key = schedule.key_wrap_key().map_err(underivable)?;
     let data = download::data_keys(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
     let (rekey, working_key_path) =
@@ -55,7 +55,9 @@ pub(super) fn unwrap_registration(
         proposal: schedule
             .suite()
             .proposal()
-            .ok_or(InitiatorError::PayloadSet("no proposal of ours"))?,
+            .ok_or(InitiatorError::PayloadSet(
+                "the IKE SA's algorithms are not supported for registration",
+            ))?,
     })
 }
 
@@ -73,7 +75,7 @@ pub(super) fn rekey_key(
         }
     };
     if bag.sa_keys.len() != 1 {
-        return Err("a registration has exactly one key for the Rekey SA");
+        return Err("a registration must have exactly one key for the Rekey SA");
     }
     let found = WorkingKeyPath::default()
         .follow(default_key, &bag.sa_keys, download.wrap_keys())
@@ -97,7 +99,7 @@ fn check_sender_ids(
         usize::try_from(wanted.max(1)).unwrap_or(usize::MAX)
     });
     if sender_ids.len() > wanted.min(MOST_SENDER_IDS) {
-        return Err("more Sender-IDs than asked for");
+        return Err("received more Sender-IDs than requested");
     }
     let bits = gsa
         .group_wide
@@ -105,19 +107,19 @@ fn check_sender_ids(
         .and_then(|policy| policy.sender_id_bits)
         .unwrap_or(0);
     if !(1..=32).contains(&bits) {
-        return Err("Sender-IDs without a width");
+        return Err("received Sender-IDs without a valid GWP_SENDER_ID_BITS");
     }
     if sender_ids
         .iter()
         .any(|sender_id| u64::from(*sender_id) >> bits != 0)
     {
-        return Err("a Sender-ID is too wide");
+        return Err("a Sender-ID does not fit in GWP_SENDER_ID_BITS");
     }
     let mut different = sender_ids.to_vec();
     different.sort_unstable();
     different.dedup();
     if different.len() != sender_ids.len() {
-        return Err("a Sender-ID is given twice");
+        return Err("received a duplicate Sender-ID");
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use super::ike_sa::KEY_WRAP_KEY_LENGTH;
 
 /// The keying material has the wrong length for its SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("keying material of {found} octets, exactly {expected} needed")]
+#[error("invalid keying material length: expected {expected} bytes, found {found}")]
 pub struct KeyingMaterialError {
     /// Expected length in bytes.
     pub expected: usize,

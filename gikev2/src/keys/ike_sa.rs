@@ -12,7 +12,7 @@ pub const KEY_WRAP_KEY_LENGTH: usize = 32;
 
 /// Key derivation failed. This cannot happen with the supported algorithms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("keys of the IKE SA cannot be derived")]
+#[error("failed to derive the IKE SA keys")]
 pub struct DerivationError;
 
 /// The SPIs and nonces used in key derivation. Nonces exclude the payload header.

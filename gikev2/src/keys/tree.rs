@@ -17,10 +17,10 @@ const MOST_KEYS: usize = 4096;
 pub enum TreeError {
     /// No chain of wrapped keys leads from the Rekey SA's key to a known key, so this member was
     /// excluded.
-    #[error("no key path to a key that is held")]
+    #[error("no LKH key path leads to a key that this member holds")]
     NoPath,
     /// A key in the chain failed to unwrap. The error deliberately carries no detail.
-    #[error("a key on the path cannot be unwrapped")]
+    #[error("failed to unwrap a key on the LKH key path")]
     Unwrap,
     /// The message has more wrapped keys than any key tree requires.
     #[error("too many wrapped keys")]
@@ -233,7 +233,7 @@ mod tests {
         ];
         let found = path
             .follow(&key(99), &sa_keys, &wrap_keys)
-            .unwrap_or_else(|error| panic!("E stays: {error}"));
+            .unwrap_or_else(|error| panic!("member E should not be excluded: {error}"));
         assert!(found.key.matches(&[0xa3; 68]));
         let path = found.path.expect("new keys");
         assert_eq!(path.key_ids().collect::<Vec<_>>(), [15, 16, 11]);

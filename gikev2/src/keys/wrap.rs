@@ -87,7 +87,7 @@ mod tests {
             assert_eq!(
                 unwrap(&kwk, &changed).err(),
                 Some(WrapError),
-                "octet {position}"
+                "byte {position}"
             );
         }
     }

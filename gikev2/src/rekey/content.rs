@@ -51,7 +51,7 @@ pub(super) fn registered_rekey_sa(
         .as_ref()
         .ok_or("no key for the Rekey SA")?;
     if *spi != policy.spi {
-        return Err("the key is for another Rekey SA");
+        return Err("the Rekey SA's key and policy have different SPIs");
     }
     let method = policy
         .transform(TransformType::GROUP_CONTROLLER_AUTHENTICATION)
@@ -61,7 +61,8 @@ pub(super) fn registered_rekey_sa(
         .signature_algorithm()
         .ok_or("no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
-    let auth_key = fitting_key(auth_key, algorithm).ok_or("AUTH_KEY does not fit the algorithm")?;
+    let auth_key = fitting_key(auth_key, algorithm)
+        .ok_or("AUTH_KEY does not match the signature algorithm")?;
     let keys = download::rekey_keys(policy, material)?;
     let expires = expiry(now, policy).ok_or("no lifetime")?;
     let first = policy.initial_message_id.unwrap_or(0);
@@ -83,7 +84,7 @@ fn announced_key(
     };
     fitting_key(octets, algorithm_identifier)
         .map(Some)
-        .ok_or("the announced AUTH_KEY does not fit the algorithm")
+        .ok_or("the announced AUTH_KEY does not match the signature algorithm")
 }
 
 /// Builds the Rekey SA from a GSA_INBAND_REKEY, if it has one. The signing key and algorithm are
@@ -97,7 +98,7 @@ pub(super) fn inband_rekey_sa(
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
     };
-    let current = current.ok_or("nothing tells who signs rekeys")?;
+    let current = current.ok_or("no current Rekey SA to inherit the AUTH_KEY from")?;
     if current.spi == policy.spi {
         return Err("the new Rekey SA has the SPI of the old one");
     }
@@ -141,15 +142,23 @@ pub(super) fn read(
     let (gsa, keys) = match (payloads.policy, payloads.key_download) {
         (Some(gsa), Some(keys)) => (gsa, keys),
         (None, None) if !payloads.deletes.is_empty() => return Ok(content),
-        (None, None) => return Err(RekeyError::Content("neither policy nor deletion")),
-        _ => return Err(RekeyError::Content("policy and keys must come together")),
+        (None, None) => {
+            return Err(RekeyError::Content(
+                "the rekey has neither a GSA nor a Delete payload",
+            ));
+        }
+        _ => {
+            return Err(RekeyError::Content(
+                "the GSA and KD payloads must be sent together",
+            ));
+        }
     };
     check_rules(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
     let default_key = sa.keys.key_wrap();
     content.data = download::data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
     if let Some(auth_key) = keys.member().and_then(|bag| bag.auth_key.as_deref()) {
         let key = fitting_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
-            "the new AUTH_KEY does not fit the algorithm",
+            "the new AUTH_KEY does not match the signature algorithm",
         ))?;
         content.auth_key = Some(key);
     }
@@ -165,7 +174,7 @@ pub(super) fn read(
             .clone()
             .unwrap_or_else(|| sa.auth_key.clone());
         let expires =
-            expiry(now, policy).ok_or(RekeyError::Content("a Rekey SA without lifetime"))?;
+            expiry(now, policy).ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
         let first = policy.initial_message_id.unwrap_or(0);
         let algorithm = sa.algorithm_identifier.clone();
         content.new_rekey_sa = Some(RekeySa::new(
@@ -186,7 +195,7 @@ fn check_rules(
 ) -> Result<(), Mismatch> {
     policy::check(gsa, notifies, Carrier::Rekey)?;
     if keys.member().is_some_and(|bag| !bag.sender_ids.is_empty()) {
-        return Err("GM_SENDER_ID is only for registration");
+        return Err("GM_SENDER_ID is only allowed in a registration");
     }
     match (gsa.rekey(), keys.rekey()) {
         (None, None) => {}
@@ -194,10 +203,12 @@ fn check_rules(
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
             if policy.spi != bag.spi || policy.spi == sa.spi {
-                return Err("the new Rekey SA's key has another SPI");
+                return Err(
+                    "the new Rekey SA's SPI differs from its key bag's SPI or is already in use",
+                );
             }
             if bag.sa_keys.iter().any(|key| key.key_id != 0) {
-                return Err("an SA_KEY has a Key ID");
+                return Err("an SA_KEY has a non-zero Key ID");
             }
         }
         _ => {

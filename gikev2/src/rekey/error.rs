@@ -20,7 +20,7 @@ pub enum RekeyError {
         announced: bool,
     },
     /// The Message ID is not greater than the last accepted Message ID.
-    #[error("replayed: Message ID {message_id}, {expected} or more expected")]
+    #[error("replayed rekey: Message ID is {message_id}, expected at least {expected}")]
     Replayed {
         /// The received Message ID.
         message_id: u32,
@@ -31,7 +31,7 @@ pub enum RekeyError {
     /// period. Either an attacker delayed it or the local pseudotime is wrong. A retransmission is
     /// evaluated again.
     #[error(
-        "too old: made at pseudotime {made_ms} ms, ours is {ours_ms} ms, and {allowed_ms} ms may lie between"
+        "rekey too old: created at pseudotime {made_ms} ms, local pseudotime is {ours_ms} ms, maximum age is {allowed_ms} ms"
     )]
     TooOld {
         /// The group's pseudotime when the message was created.
@@ -42,7 +42,7 @@ pub enum RekeyError {
         allowed_ms: u64,
     },
     /// The fragment is a duplicate, is out of range, or was superseded by refragmentation.
-    #[error("unwanted fragment")]
+    #[error("duplicate or out-of-range fragment")]
     Fragment,
     /// The ICV does not verify.
     #[error("integrity check failed")]
@@ -52,10 +52,10 @@ pub enum RekeyError {
     Signature(&'static str),
     /// The message is authentic but cannot be parsed, for example because of an unknown critical
     /// payload. Its Message ID is consumed.
-    #[error("authentic, but not readable: {0}")]
+    #[error("failed to parse authenticated rekey: {0}")]
     Unreadable(ParseError),
     /// The message is authentic but its contents are invalid. Its Message ID is consumed.
-    #[error("content not acceptable: {0}")]
+    #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// The message is authentic, but this member cannot unwrap the new Rekey SA's key because it
     /// was excluded from the group. The Message ID is consumed.

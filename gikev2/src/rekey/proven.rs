@@ -48,7 +48,7 @@ pub enum ProvenError {
     #[error("malformed message")]
     Malformed(#[from] ParseError),
     /// The message is well-formed but not of the expected kind.
-    #[error("another kind of message")]
+    #[error("unexpected message type")]
     AnotherKind,
 }
 

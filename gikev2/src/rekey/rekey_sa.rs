@@ -209,7 +209,7 @@ impl RekeySa {
             == Some(&length);
         if !fits {
             return Err(RekeyError::Signature(
-                "another algorithm than the registered one",
+                "the signature algorithm differs from the one received at registration",
             ));
         }
         let mut zeroed = chain.clone();
@@ -224,7 +224,9 @@ impl RekeySa {
         } else if self.next_auth_key.as_ref().is_some_and(signed_by) {
             Ok(true)
         } else {
-            Err(RekeyError::Signature("it does not verify"))
+            Err(RekeyError::Signature(
+                "verification with the AUTH_KEY failed",
+            ))
         }
     }
 

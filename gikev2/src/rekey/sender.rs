@@ -72,13 +72,13 @@ pub enum NewRekeyKey<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
     /// A payload cannot be encoded, or the message needs too many fragments.
-    #[error("the message cannot be written")]
+    #[error("failed to encode the GSA_REKEY message")]
     Write(#[from] WriteError),
     /// Signing failed, or the signature has an unexpected length.
-    #[error("the message cannot be signed")]
+    #[error("failed to sign the GSA_REKEY message")]
     Sign,
     /// A key could not be wrapped.
-    #[error("a key cannot be wrapped")]
+    #[error("failed to wrap a key for the GSA_REKEY message")]
     Wrap(#[from] WrapError),
 }
 

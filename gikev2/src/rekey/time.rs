@@ -190,19 +190,27 @@ mod tests {
     fn an_answer_belongs_to_one_question_of_one_member() {
         let (key, other) = (Secret::new(vec![1; 32]), Secret::new(vec![2; 32]));
         let asked = ask(SPI, 77, 5, 12_000, &key).expect("a message");
-        let question = parse(&asked).expect("a question");
+        let question = parse(&asked).expect("a valid query");
         assert_eq!(
             (question.registration_id, question.estimate_ms),
             (77, 12_000)
         );
         assert!(question.verify(&key) && !question.verify(&other));
         let answer = question.answer(12_345, &key).expect("a message");
-        assert_eq!(answer.len(), asked.len(), "nobody is flooded with answers");
+        assert_eq!(answer.len(), asked.len(), "no amplification");
         assert_eq!(read_answer(&answer, 77, 5, &key), Some(12_345));
-        assert_eq!(read_answer(&answer, 77, 6, &key), None, "an earlier answer");
+        assert_eq!(
+            read_answer(&answer, 77, 6, &key),
+            None,
+            "response to an earlier query"
+        );
         assert_eq!(read_answer(&answer, 78, 5, &key), None);
         assert_eq!(read_answer(&answer, 77, 5, &other), None);
-        assert_eq!(read_answer(&asked, 77, 5, &key), None, "a question is none");
+        assert_eq!(
+            read_answer(&asked, 77, 5, &key),
+            None,
+            "a query is not a response"
+        );
         assert!(parse(&answer).is_err());
     }
 
@@ -210,7 +218,7 @@ mod tests {
     fn an_unauthenticated_response_can_only_request_a_registration() {
         let key = Secret::new(vec![1; 32]);
         let request = check(SPI, 0, 77, 5, &key).expect("a message");
-        let question = parse(&request).expect("a question");
+        let question = parse(&request).expect("a valid query");
         assert_eq!(question.rekey_position(), Some((SPI, 0)));
         let known = question.answer(9, &key).expect("a message");
         let unknown = question.register_again().expect("a message");
@@ -218,17 +226,21 @@ mod tests {
         let read = |message: &[u8], nonce| read_check_response(message, 77, nonce, &key);
         assert_eq!(read(&known, 5), Some(CheckResponse::Registered));
         assert_eq!(read(&unknown, 5), Some(CheckResponse::RegisterAgain));
-        assert_eq!(read(&unknown, 6), None, "it must repeat the random number");
-        assert_eq!(read_answer(&unknown, 77, 5, &key), None, "it sets no time");
+        assert_eq!(read(&unknown, 6), None, "the response must echo the nonce");
+        assert_eq!(
+            read_answer(&unknown, 77, 5, &key),
+            None,
+            "an unauthenticated response must not set the pseudotime"
+        );
         let time = ask(SPI, 77, 5, 0, &key).expect("a message");
-        assert_eq!(parse(&time).expect("a question").rekey_position(), None);
+        assert_eq!(parse(&time).expect("a valid query").rekey_position(), None);
     }
 
     #[test]
     fn no_flipped_bit_of_question_or_answer_is_believed() {
         let key = Secret::new(vec![1; 32]);
         let asked = ask(SPI, 77, 5, 0, &key).expect("a message");
-        let question = parse(&asked).expect("a question");
+        let question = parse(&asked).expect("a valid query");
         let answer = question.answer(9, &key).expect("a message");
         // Skip byte 29, the payload header's reserved bits, which is the only byte that is not
         // checked.
@@ -238,7 +250,7 @@ mod tests {
                 forged.0[octet] ^= 1 << bit;
                 forged.1[octet] ^= 1 << bit;
                 let believed = parse(&forged.0).is_ok_and(|question| question.verify(&key));
-                assert!(!believed, "bit {bit} of octet {octet} of the question");
+                assert!(!believed, "bit {bit} of byte {octet} of the query");
                 assert_eq!(read_answer(&forged.1, 77, 5, &key), None);
             }
         }

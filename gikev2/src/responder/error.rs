@@ -14,7 +14,7 @@ pub enum RejectReason {
     #[error("malformed message")]
     Malformed(#[source] ParseError),
     /// A required payload is missing, or a forbidden payload is present.
-    #[error("wrong set of payloads: {0}")]
+    #[error("missing or unexpected payloads: {0}")]
     PayloadSet(&'static str),
     /// None of the proposals is acceptable.
     #[error("no proposal chosen")]

@@ -199,9 +199,9 @@ pub enum RekeyKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
     /// The response has already been sent, or the IKE SA no longer exists.
-    #[error("the registration request is no longer open")]
+    #[error("the registration request is no longer pending")]
     Stale,
     /// Key wrapping or payload encoding failed. The member was sent REGISTRATION_FAILED instead.
-    #[error("the grant cannot be encoded")]
+    #[error("failed to encode the registration response")]
     Encoding,
 }

@@ -81,8 +81,9 @@ fn first_key(keys: &mut KeyDownload) -> &mut RekeyKeyBag {
 
 #[test]
 fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_there() {
-    const REGISTRATION: &str = "WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not for GSA_INBAND_REKEY";
-    const MULTICAST: &str = "attributes of multicast rekeys are not for GSA_INBAND_REKEY";
+    const REGISTRATION: &str =
+        "WRAP_KEY, AUTH_KEY and GM_SENDER_ID are not allowed in GSA_INBAND_REKEY";
+    const MULTICAST: &str = "multicast rekey attributes are not allowed in GSA_INBAND_REKEY";
     let cases: [(&str, Change); 13] = [
         (REGISTRATION, |_, keys, _| {
             let mut wrap_key = first_key(keys).sa_keys[0].clone();
@@ -105,7 +106,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             }));
         }),
         (
-            "GWP_SENDER_ID_BITS is only for registration",
+            "GWP_SENDER_ID_BITS is only allowed in a registration",
             |gsa, _, _| {
                 gsa.group_wide = Some(GroupWidePolicy {
                     sender_id_bits: Some(24),
@@ -114,7 +115,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             },
         ),
         (
-            "GCAUTH belongs into registrations and nowhere else",
+            "the GCAUTH transform is required in registrations and not allowed in rekeys",
             |gsa, _, _| {
                 let implicit = Transform::implicit_authentication();
                 rekey_policy(gsa).transforms.push(implicit);
@@ -130,7 +131,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             data_policy(gsa).next_spis = vec![Spi(0x9999)]
         }),
         (
-            "the IKE SA proves who sends a GSA_INBAND_REKEY: it has no AUTH",
+            "an AUTH payload is not allowed in GSA_INBAND_REKEY",
             |_, _, others| {
                 let proof = Authentication::SharedKey(vec![0; 32]);
                 others.push(Payload::Authentication(proof));
@@ -144,7 +145,7 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
             },
         ),
         (
-            "a registration has exactly one key for the Rekey SA",
+            "a registration must have exactly one key for the Rekey SA",
             |_, keys, _| {
                 let again = first_key(keys).sa_keys[0].clone();
                 first_key(keys).sa_keys.push(again);
@@ -204,13 +205,13 @@ fn a_member_uses_nothing_of_an_inband_rekey_with_something_that_has_no_place_the
     assert!(matches!(
         hostile.inband(&half[..1]),
         Some(initiator::Event::RekeyUnusable(
-            "policy and keys must come together"
+            "the GSA and KD payloads must be sent together"
         ))
     ));
     assert!(matches!(
         hostile.inband(&[]),
         Some(initiator::Event::RekeyUnusable(
-            "neither policy nor deletion"
+            "the rekey has neither a GSA nor a Delete payload"
         ))
     ));
     // The IKE SA survived the invalid rekeys, and the unmodified message is accepted.

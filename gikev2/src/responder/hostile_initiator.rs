@@ -80,7 +80,7 @@ impl Hostile {
         )
         .expect("a message");
         responder.handle_datagram(now, 0, local(), remote(), &request, &mut entropy);
-        let response = responder.poll_transmit().expect("an answer").payload;
+        let response = responder.poll_transmit().expect("a response").payload;
         let message = Message::parse(&response).expect("parses");
         let responder_spi = message.header.responder_spi;
         let answer = Payloads::sort(message.clear).expect("sorted");
@@ -136,7 +136,7 @@ impl Hostile {
             self.schedule
                 .open(self.now, &message, &mut Reassembly::default())
         else {
-            panic!("the answer does not verify");
+            panic!("failed to decrypt the response");
         };
         Some(Payloads::sort(chain.parse().expect("parses")).expect("sorted"))
     }
@@ -219,7 +219,7 @@ fn exchanges_out_of_order_are_dropped_although_they_verify() {
     let message = chain(&hostile.gsa_auth(1));
     assert!(
         hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none(),
-        "the owner decides first"
+        "no response before the caller's decision"
     );
     assert!(hostile.asked());
     // Further requests are dropped while the registration awaits the caller's decision.
@@ -254,7 +254,7 @@ fn an_unknown_critical_payload_inside_is_named_and_ends_an_unproven_ike_sa() {
     let mut hostile = Hostile::new();
     let answer = hostile
         .say(ExchangeType::GSA_AUTH, 1, &raw(200, &[0, 0x80, 0, 4]))
-        .expect("an answer");
+        .expect("a response");
     let notify = answer
         .notify(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD)
         .expect("the reason");
@@ -291,7 +291,7 @@ fn bad_syntax_inside_is_told_and_ends_the_ike_sa() {
         let mut hostile = Hostile::new();
         let answer = hostile
             .say(ExchangeType::GSA_AUTH, 1, &message)
-            .expect("an answer");
+            .expect("a response");
         assert!(answer.has_notify(NotifyType::INVALID_SYNTAX));
         assert!(answer.responder.is_none() && answer.authentication.is_none());
         hostile.rejected();
@@ -363,14 +363,14 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
         payloads.extend(proof.map(Payload::Authentication));
         let answer = hostile
             .say(ExchangeType::GSA_AUTH, 1, &chain(&payloads))
-            .expect("an answer");
+            .expect("a response");
         assert!(matches!(
             hostile.rejected(),
             RejectReason::Authentication(_)
         ));
         assert!(
             hostile.responder.poll_event().is_none(),
-            "the owner never hears of it"
+            "no registration event after failed authentication"
         );
         assert!(answer.responder.is_none() && answer.certificates.is_empty());
         answers.push(answer.notifies);
@@ -389,7 +389,7 @@ fn a_proof_of_another_ike_sa_does_not_count() {
     let message = chain(&other.gsa_auth(1));
     let answer = hostile
         .say(ExchangeType::GSA_AUTH, 1, &message)
-        .expect("an answer");
+        .expect("a response");
     assert!(answer.has_notify(NotifyType::AUTHENTICATION_FAILED));
 }
 
@@ -405,7 +405,7 @@ fn a_refusal_carries_neither_policy_nor_keys() {
         let message = chain(&hostile.gsa_auth(1));
         assert!(hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none());
         let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
-            panic!("the owner is asked");
+            panic!("expected a registration event");
         };
         hostile
             .responder
@@ -413,7 +413,7 @@ fn a_refusal_carries_neither_policy_nor_keys() {
             .expect("an open request");
         let answer = hostile
             .answer(ExchangeType::GSA_AUTH, 1)
-            .expect("the refusal");
+            .expect("a rejection response");
         assert!(answer.authentication.is_some());
         assert!(answer.has_notify(refusal.notify_type()));
         assert!(answer.policy.is_none() && answer.key_download.is_none());
@@ -426,7 +426,7 @@ fn no_child_sa_comes_of_a_create_child_sa() {
     let message = chain(&hostile.gsa_auth(1));
     assert!(hostile.say(ExchangeType::GSA_AUTH, 1, &message).is_none());
     let Some(Event::Registration { handle, .. }) = hostile.responder.poll_event() else {
-        panic!("the owner is asked");
+        panic!("expected a registration event");
     };
     let (now, refusal) = (hostile.now, Refusal::RegistrationFailed);
     let refused = hostile
@@ -435,7 +435,7 @@ fn no_child_sa_comes_of_a_create_child_sa() {
     assert_eq!(refused, Ok(()));
     hostile
         .answer(ExchangeType::GSA_AUTH, 1)
-        .expect("the refusal");
+        .expect("a rejection response");
     let wanted = chain(&[
         Payload::SecurityAssociation(SecurityAssociation {
             proposals: proposal::offer(&[IkeProposal::with(KeyExchangeChoice::X25519)], false),
@@ -445,7 +445,7 @@ fn no_child_sa_comes_of_a_create_child_sa() {
     for message_id in [2, 3] {
         let answer = hostile
             .say(ExchangeType::CREATE_CHILD_SA, message_id, &wanted)
-            .expect("an answer");
+            .expect("a response");
         assert_eq!(
             answer.notifies,
             [Notify::empty(NotifyType::NO_ADDITIONAL_SAS)]

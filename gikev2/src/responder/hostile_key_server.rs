@@ -144,7 +144,7 @@ impl Hostile {
             .schedule
             .open(now, &message, &mut Reassembly::default());
         let Opened::Complete(chain, _) = opened else {
-            panic!("does not verify");
+            panic!("failed to decrypt the member's message");
         };
         let payloads = Payloads::sort(chain.parse().expect("parses")).expect("sorted");
         self.said.push((message.header.exchange, payloads));
@@ -234,7 +234,7 @@ fn a_member_joins_no_group_in_transport_mode_and_says_so() {
             ),
             other => panic!("{other:?}"),
         }
-        let (exchange, said) = hostile.said.last().expect("an objection");
+        let (exchange, said) = hostile.said.last().expect("a request to leave the group");
         assert_eq!(*exchange, ExchangeType::GSA_REGISTRATION);
         assert_eq!(said.group, Some(Identification::group(1234)));
         assert!(said.has_notify(NotifyType::NO_PROPOSAL_CHOSEN));
@@ -320,7 +320,10 @@ fn to_a_key_server_without_the_vendor_id_nothing_private_is_said_and_nothing_is_
     assert_eq!(registration.registration_id, None);
     assert_eq!(registration.private, PrivateUse::Foreign);
     let mut taken = registration.gsa.clone();
-    assert!(!data_policy(&mut taken).unknown.is_empty(), "it was said");
+    assert!(
+        !data_policy(&mut taken).unknown.is_empty(),
+        "the private attributes should be received as unknown"
+    );
     let stripped = taken.without_private_attributes();
     assert_eq!(stripped.policies, gsa().policies);
     assert_eq!(stripped.group_wide, Some(GroupWidePolicy::default()));

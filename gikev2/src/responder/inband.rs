@@ -37,10 +37,10 @@ pub enum InbandRekey {
 pub enum InbandError {
     /// The IKE SA no longer exists, does not belong to a group member, or is busy with another
     /// exchange.
-    #[error("the IKE SA cannot take an inband rekey now")]
+    #[error("cannot send an inband rekey: the IKE SA is closed, busy or has no key wrap algorithm")]
     Unavailable,
     /// The policy or keys are invalid for the given reason, so members would reject them.
-    #[error("the inband rekey breaks a rule: {0}")]
+    #[error("invalid inband rekey: {0}")]
     Content(&'static str),
     /// A payload cannot be encoded.
     #[error("the inband rekey cannot be encoded")]

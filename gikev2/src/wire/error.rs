@@ -10,7 +10,7 @@ use super::registry::PayloadType;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// The buffer or the enclosing structure ends before the field does.
-    #[error("{field} at offset {offset}: {expected} octets needed, {found} remain")]
+    #[error("{field} at offset {offset}: {expected} bytes needed, {found} remain")]
     Truncated {
         /// The name of the field.
         field: &'static str,
@@ -150,7 +150,7 @@ impl Field {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The value does not fit its length field or the protocol's limit.
-    #[error("{field}: {found} is more than the {limit} that fit")]
+    #[error("{field}: {found} exceeds the limit of {limit}")]
     TooLong {
         /// The name of the field.
         field: &'static str,

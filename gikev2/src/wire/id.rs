@@ -108,7 +108,7 @@ impl Identification {
             _ => true,
         };
         if !length_fits {
-            return Err(field.wrong_length("the length of its type", data.len()));
+            return Err(field.wrong_length("valid for the ID type", data.len()));
         }
         Ok(Self::new(id_type, data))
     }

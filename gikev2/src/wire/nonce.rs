@@ -23,7 +23,7 @@ impl Nonce {
 
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if !(16..=256).contains(&self.0.len()) {
-            return Err(WriteError::invalid("nonce", "16 to 256 octets"));
+            return Err(WriteError::invalid("nonce", "16 to 256 bytes"));
         }
         writer.bytes(&self.0);
         Ok(())

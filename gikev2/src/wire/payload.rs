@@ -283,7 +283,10 @@ impl Payload {
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
                 let (field, found) = (body.field("payload type"), step.payload_type.0);
-                return Err(field.invalid("not an encrypted payload inside a chain", found));
+                return Err(field.invalid(
+                    "a type other than SK or SKF inside an encrypted payload",
+                    found,
+                ));
             }
             payload_type if step.flags & CRITICAL != 0 => {
                 return Err(ParseError::UnsupportedCriticalPayload { payload_type });

@@ -137,6 +137,6 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
         let field = self.field(field);
-        Err(field.wrong_length("no octets after the last field", self.rest.len()))
+        Err(field.wrong_length("no bytes after the last field", self.rest.len()))
     }
 }

@@ -151,7 +151,7 @@ impl AddressRange {
             )
         };
         Self::new(start, end)
-            .ok_or_else(|| place.invalid("a first address not above the last", 0_u8))
+            .ok_or_else(|| place.invalid("an address range with start <= end", 0_u8))
     }
 
     /// Encodes the start and end addresses.
@@ -212,7 +212,7 @@ impl PortRange {
             end: reader.u16(field)?,
         };
         if range.start > range.end && range != Self::OPAQUE {
-            let expected = "a first port not above the last";
+            let expected = "a port range with start <= end";
             return Err(place.invalid(expected, range.start));
         }
         Ok(range)

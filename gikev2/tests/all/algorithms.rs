@@ -57,7 +57,7 @@ fn pseudorandom_functions_pass_case_2_of_rfc_4231() {
         assert_eq!(prf.length(), octets(expected).len());
         assert_eq!(Prf::from_id(prf.id()), Some(prf));
     }
-    assert_eq!(Prf::from_id(PrfId(2)), None, "SHA-1 does not exist here");
+    assert_eq!(Prf::from_id(PrfId(2)), None, "SHA-1 must be unsupported");
 }
 
 #[test]
@@ -194,13 +194,14 @@ fn a_private_scalar_outside_of_the_group_is_drawn_again() {
     let method = KeyExchangeMethod::ECP_256;
     let good = [7; 32];
     let mut entropy = Prepared([[0xff; 32], [0; 32], good].concat());
-    let drawn = PendingKeyExchange::new(method, &mut entropy).expect("the third one");
+    let drawn =
+        PendingKeyExchange::new(method, &mut entropy).expect("the third candidate is valid");
     let direct = PendingKeyExchange::new(method, &mut Prepared(good.to_vec())).expect("valid");
     assert_eq!(drawn.public_value(), direct.public_value());
     assert_eq!(
         PendingKeyExchange::new(method, &mut Prepared(Vec::new())).err(),
         Some(KeyExchangeError::Entropy(method)),
-        "a broken random source ends in an error, not in a loop"
+        "a broken random source must cause an error, not an endless loop"
     );
 }
 
@@ -259,7 +260,7 @@ fn check_cipher(
     tag: &str,
 ) {
     let key = AeadKey::new(algorithm, &octets(material)).expect("the right length");
-    let iv: [u8; 8] = octets(iv).try_into().expect("8 octets");
+    let iv: [u8; 8] = octets(iv).try_into().expect("8 bytes");
     let mut sealed = plain.to_vec();
     key.seal(iv, &octets(aad), &mut sealed).expect("short");
     assert_eq!(hex::encode(&sealed[plain.len()..]), tag);

@@ -34,7 +34,7 @@ fn authority(name: &str, constraints: Option<NameConstraints>) -> CertificatePar
 }
 
 fn self_signed(params: CertificateParams) -> Authority {
-    Authority::self_signed(params, key()).expect("an authority")
+    Authority::self_signed(params, key()).expect("a CA certificate")
 }
 
 fn der(authority: &Authority) -> Vec<u8> {
@@ -82,17 +82,17 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
         };
         let root = self_signed(authority("root", None));
         let constrained = authority("first", Some(constraints.clone()));
-        let first = Authority::signed_by(constrained, key(), &root).expect("an authority");
+        let first = Authority::signed_by(constrained, key(), &root).expect("a CA certificate");
         let second = authority("second", None);
         let second = Authority::signed_by(second, key(), &first).expect("an authority");
         let mut params = params("m-1");
         params.subject_alt_names = vec![own.clone()];
         let own = params.signed_by(&key(), &second).expect("a certificate");
-        let anchors = TrustAnchors::new([der(&root)]).expect("an authority");
+        let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
         let chain = [&own.der().to_vec(), &der(&second), &der(&first)];
         let below = anchors.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
         // Name constraints also apply when the constrained CA is itself the trust anchor.
-        let trusted = TrustAnchors::new([der(&first)]).expect("an authority");
+        let trusted = TrustAnchors::new([der(&first)]).expect("a CA certificate");
         let by_anchor = trusted.verify(&chain.map(Vec::as_slice), NOW).map(|_| ());
         assert_eq!(below, by_anchor);
         match below {
@@ -103,10 +103,19 @@ fn an_authority_vouches_for_the_names_that_it_may_alone() {
     };
     for (base, inside, outside) in &cases {
         let base = std::slice::from_ref(base);
-        assert!(outcome(base, &[], inside), "{base:?} has {inside:?}");
-        assert!(!outcome(base, &[], outside), "{base:?} has not {outside:?}");
+        assert!(
+            outcome(base, &[], inside),
+            "{base:?} must permit {inside:?}"
+        );
+        assert!(
+            !outcome(base, &[], outside),
+            "{base:?} must not permit {outside:?}"
+        );
         assert!(!outcome(&[], base, inside), "{base:?} excludes {inside:?}");
-        assert!(outcome(&[], base, outside), "{base:?} lets {outside:?}");
+        assert!(
+            outcome(&[], base, outside),
+            "{base:?} must not exclude {outside:?}"
+        );
     }
     // Constraints also apply to the subject DN, regardless of its ASN.1 string type.
     let own = name("m-1.getvpn");
@@ -142,7 +151,7 @@ fn a_revoked_certificate_is_refused_at_every_link() {
     let root = self_signed(authority("root", None));
     let mut first = authority("first", None);
     first.serial_number = Some(SerialNumber::from(7));
-    let first = Authority::signed_by(first, key(), &root).expect("an authority");
+    let first = Authority::signed_by(first, key(), &root).expect("a CA certificate");
     let mut own = params("m-1");
     own.serial_number = Some(SerialNumber::from(300));
     let own = own.signed_by(&key(), &first).expect("a certificate");
@@ -173,7 +182,7 @@ fn a_revoked_certificate_is_refused_at_every_link() {
     }
     let mut damaged = list(&root, 1);
     damaged.pop();
-    verify(&[damaged]).expect_err("half a list");
+    verify(&[damaged]).expect_err("a truncated CRL");
 }
 
 /// CA certificate generated with
@@ -198,7 +207,7 @@ const OPENSSL_MEMBER: &str = "308201163081be0214170f635fc05446dd3d6f09fb324279f4
 fn a_certificate_without_extensions_proves_its_subject() {
     let [authority, member] =
         [OPENSSL_AUTHORITY, OPENSSL_MEMBER].map(|digits| hex::decode(digits).expect("hexadecimal"));
-    let anchors = TrustAnchors::new([authority]).expect("an authority");
+    let anchors = TrustAnchors::new([authority]).expect("a CA certificate");
     let peer = anchors.verify(&[&member], NOW).expect("a member");
     assert_eq!(peer.subject(), "CN=m-1");
 }

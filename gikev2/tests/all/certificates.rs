@@ -112,7 +112,7 @@ fn time_is_checked_at_every_link() {
         Err(CertificateError::NotYetValid { subject, not_before: 1_830_297_600 }) if subject == "CN=first"
     ));
     assert_eq!(at(NOW + 2 * YEAR), Ok(()));
-    let over = at(NOW + 4 * YEAR).expect_err("its time is over");
+    let over = at(NOW + 4 * YEAR).expect_err("an expired certificate");
     assert!(matches!(
         &over,
         CertificateError::Expired { subject, not_after: 1_893_456_000 } if subject == "CN=m-1"
@@ -173,7 +173,7 @@ fn only_an_authority_within_its_limits_may_issue() {
 
     let mut wrong_usage = authority_params("first", BasicConstraints::Unconstrained);
     wrong_usage.key_usages = vec![KeyUsagePurpose::CrlSign];
-    let wrong_usage = Authority::signed_by(wrong_usage, ecdsa(), &root).expect("an authority");
+    let wrong_usage = Authority::signed_by(wrong_usage, ecdsa(), &root).expect("a CA certificate");
     let own = issue(&params("m-1"), &wrong_usage);
     assert!(matches!(
         verify(&root, &[&own, &der(&wrong_usage)], NOW),
@@ -221,7 +221,7 @@ fn a_critical_extension_that_is_not_understood_is_refused_at_every_link() {
 fn a_subject_has_its_last_part_first_and_no_separator_from_a_value() {
     use DnType::{CommonName, CountryName, CustomDnType, OrganizationName, OrganizationalUnitName};
     let root = root();
-    let anchors = TrustAnchors::new([der(&root)]).expect("an authority");
+    let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
     let subject = |parts: &[(DnType, &str)]| {
         let mut params = params("");
         params.distinguished_name = DistinguishedName::new();
@@ -270,7 +270,7 @@ fn identities_are_matched_by_kind() {
         SanType::IpAddress("2001:db8::7".parse().expect("an address")),
     ];
     let own = issue(&names, &root);
-    let anchors = TrustAnchors::new([der(&root)]).expect("an authority");
+    let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
     let peer = anchors.verify(&[&own], NOW).expect("a valid chain");
     let address = |text: &str| Identification::address(text.parse().expect("an address"));
     for covered in [
@@ -306,7 +306,7 @@ fn names_in_messages_carry_no_control_characters() {
     let (root, foreign) = (root(), root());
     let own = issue(&params("m-1\nERROR forged"), &foreign);
     let message = verify(&root, &[&own], NOW)
-        .expect_err("a foreign authority")
+        .expect_err("an untrusted CA")
         .to_string();
     assert!(!message.chars().any(char::is_control), "{message:?}");
 }
@@ -318,8 +318,8 @@ fn every_truncation_and_every_changed_octet_is_refused() {
     // unused-bits count to 4 then still yields valid DER.
     let own = std::iter::repeat_with(|| issue(&params("m-1"), &root))
         .find(|own| own.last().is_some_and(|last| last & 0x0f == 0))
-        .expect("one of sixteen");
-    let anchors = TrustAnchors::new([der(&root)]).expect("an authority");
+        .expect("about one signature in 16 matches");
+    let anchors = TrustAnchors::new([der(&root)]).expect("a CA certificate");
     for length in 0..own.len() {
         assert!(anchors.verify(&[&own[..length]], NOW).is_err());
     }
@@ -328,7 +328,7 @@ fn every_truncation_and_every_changed_octet_is_refused() {
         changed[position] ^= 0x04;
         assert!(
             anchors.verify(&[&changed], NOW).is_err(),
-            "octet {position} of {}",
+            "byte {position} of {}",
             own.len()
         );
     }

@@ -44,7 +44,7 @@ fn wrap_as_written(key: &[u8], initial: [u8; 8], padded: &[u8]) -> Vec<u8> {
     let mut a = initial;
     let mut r: Vec<[u8; 8]> = padded
         .chunks_exact(8)
-        .map(|chunk| chunk.try_into().expect("8 octets"))
+        .map(|chunk| chunk.try_into().expect("8 bytes"))
         .collect();
     let mut t: u64 = 0;
     for _ in 0..6 {

@@ -241,8 +241,8 @@ fn gsa_auth_response_is_the_known_one() {
     );
     payloads.extend(parsed);
     let header = Header {
-        initiator_spi: IkeSpi(octets("0102030405060708").try_into().expect("8 octets")),
-        responder_spi: IkeSpi(octets("1112131415161718").try_into().expect("8 octets")),
+        initiator_spi: IkeSpi(octets("0102030405060708").try_into().expect("8 bytes")),
+        responder_spi: IkeSpi(octets("1112131415161718").try_into().expect("8 bytes")),
         next_payload: PayloadType::ENCRYPTED,
         exchange: ExchangeType::GSA_AUTH,
         flags: Flags::new(false, true),
@@ -289,7 +289,7 @@ fn gsa_rekey_is_built_octet_by_octet() {
         }
     }
     let keys = RekeySaKeys::new(AeadAlgorithm::AesGcm256, &Secret::new(counting(0, 68)))
-        .expect("68 octets");
+        .expect("68 bytes");
     let data_key = Secret::new(counting(0xc0, 36));
     let message = RekeyMessage {
         spi: RekeySpi(*b"REKEYSA1REKEYSA2"),
@@ -318,7 +318,7 @@ fn every_truncation_of_a_known_message_is_an_error() {
         for length in 0..datagram.len() {
             assert!(
                 Message::parse(&datagram[..length]).is_err(),
-                "{length} octets"
+                "{length} bytes"
             );
         }
     }
@@ -334,7 +334,7 @@ fn every_truncation_of_a_known_message_is_an_error() {
                 first,
                 octets: chain[..length].to_vec().into(),
             };
-            assert!(cut.parse().is_err(), "{length} octets");
+            assert!(cut.parse().is_err(), "{length} bytes");
         }
     }
 }

@@ -33,13 +33,13 @@ fn authority() -> CertificateParams {
 #[test]
 fn what_no_peer_will_accept_is_found_before_one_is_asked() {
     let key = || KeyPair::generate().expect("a key pair");
-    let root = CertifiedIssuer::self_signed(authority(), key()).expect("an authority");
+    let root = CertifiedIssuer::self_signed(authority(), key()).expect("a CA certificate");
     let own = key();
     let issue = |params: CertificateParams| {
         let certificate = params.signed_by(&own, &root).expect("a certificate");
         certificate.der().to_vec()
     };
-    let anchors = TrustAnchors::new([root.der().to_vec()]).expect("an authority");
+    let anchors = TrustAnchors::new([root.der().to_vec()]).expect("a CA certificate");
     let anchors = Arc::new(anchors);
     let with = |chain: &[Vec<u8>], key: &KeyPair| CertificateCredentials {
         chain: chain.to_vec(),
@@ -70,7 +70,7 @@ fn what_no_peer_will_accept_is_found_before_one_is_asked() {
         words.contains(NAME) && words.contains("other.getvpn"),
         "{words}"
     );
-    let error = find(&[intermediate], root.key()).expect_err("an authority");
+    let error = find(&[intermediate], root.key()).expect_err("a CA certificate used as the leaf");
     assert!(
         matches!(error, OwnCertificateError::Authority { .. }),
         "{error}"
@@ -95,12 +95,12 @@ fn what_no_peer_will_accept_is_found_before_one_is_asked() {
     over.not_after = date_time_ymd(2026, 1, 1);
     let error = with(&[issue(over)], &own).as_seen_by_peers(NOW);
     assert!(error.expect_err("expired").is_temporal());
-    let other = CertifiedIssuer::self_signed(authority(), key()).expect("an authority");
+    let other = CertifiedIssuer::self_signed(authority(), key()).expect("a CA certificate");
     let foreign = params("edge", NAME)
         .signed_by(&own, &other)
         .expect("a certificate");
     let error = with(&[foreign.der().to_vec()], &own).as_seen_by_peers(NOW);
-    assert!(!error.expect_err("another authority").is_temporal());
+    assert!(!error.expect_err("an untrusted CA").is_temporal());
 }
 
 #[test]

@@ -280,7 +280,7 @@ fn every_algorithm_names_the_hash_a_peer_must_have_announced() {
         let identifier = algorithm.algorithm_identifier();
         assert!(
             identifier.len() <= 255,
-            "the ASN.1 Length of an AUTH payload is one octet"
+            "the ASN.1 Length of an AUTH payload is one byte"
         );
         assert_eq!(
             SignatureAlgorithm::from_algorithm_identifier(identifier),

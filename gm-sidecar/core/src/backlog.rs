@@ -119,7 +119,7 @@ mod tests {
     /// Enqueues a UDP packet from `port` whose last byte is `mark`. Returns whether the packet
     /// bypassed the queue.
     fn arrive(backlog: &mut Backlog, port: u8, length: usize, mark: u8) -> bool {
-        let room = backlog.room().expect("room");
+        let room = backlog.room().expect("queue is not full");
         let packet = &mut room[virtio::LENGTH..length];
         packet[..28].fill(0);
         packet[0] = 0x45;
@@ -134,7 +134,7 @@ mod tests {
     fn rest(backlog: &mut Backlog) -> Vec<u8> {
         let mut marks = Vec::new();
         while let Some(packet) = backlog.pop() {
-            marks.push(*packet.last().expect("an octet"));
+            marks.push(*packet.last().expect("a byte"));
         }
         marks
     }

@@ -174,7 +174,7 @@ mod tests {
     /// Enqueues a TCP segment from `port` with `mark` as its IP ID. Returns the marks of the
     /// packets that were delivered immediately.
     fn arrive(queue: &mut DeliveryQueue, port: u8, length: u16, mark: u16, more: bool) -> Vec<u16> {
-        let room = queue.room().expect("room");
+        let room = queue.room().expect("queue is not full");
         let place = room.used..room.used + usize::from(length);
         let packet = &mut room.buffer[place.clone()];
         packet[..40].fill(0);

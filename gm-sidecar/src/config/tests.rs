@@ -70,11 +70,14 @@ fn gdoi_is_chosen_for_a_group_and_what_has_no_effect_with_it_is_refused() {
     }
     let said = complaint("direction: Inherit", "groupAddress: 192.0.2.1");
     assert!(
-        said.contains("groupAddress: is for `protocol: GDOI`"),
+        said.contains("groupAddress: requires `protocol: GDOI`"),
         "{said}"
     );
     let said = complaint(names, "protocol: G-IKEv2");
-    assert!(said.contains("say who may be a key server"), "{said}");
+    assert!(
+        said.contains("must list at least one key server identity"),
+        "{said}"
+    );
 }
 
 #[test]
@@ -106,7 +109,7 @@ fn proposals_are_read_by_their_names_and_those_of_every_group_when_none_is_named
     let none = named("[]").expect_err("must be refused").to_string();
     assert_eq!(
         none,
-        "m.yaml: groups[0].proposals: name 1 to 8 proposals, not 0"
+        "m.yaml: groups[0].proposals: must list 1 to 8 proposals, not 0"
     );
 }
 
@@ -159,7 +162,7 @@ fn each_bad_value_is_named_with_its_field_and_a_remedy() {
         (
             "interfaces: [eth0]",
             "interfaces: []",
-            "m.yaml: interfaces: name 1 to 8 interfaces, not 0",
+            "m.yaml: interfaces: must list 1 to 8 interfaces, not 0",
         ),
         (
             "interfaces: [eth0]",
@@ -169,17 +172,17 @@ fn each_bad_value_is_named_with_its_field_and_a_remedy() {
         (
             "[\"172.20.0.2:848\", \"172.20.1.2:848\"]",
             "[]",
-            "m.yaml: groups[0].keyServers: name 1 to 8 key servers, not 0",
+            "m.yaml: groups[0].keyServers: must list 1 to 8 key servers, not 0",
         ),
         (
             "groupID: 1234",
             "groupID: 2147483648",
-            "m.yaml: groups[0].groupID: must be 0 to 2147483647, not 2147483648: no key server has such a group",
+            "m.yaml: groups[0].groupID: must be 0 to 2147483647, not 2147483648",
         ),
         (
             "{ preSharedKeyFile: psk.key }",
             "{}",
-            "m.yaml: groups[0].authentication: give preSharedKeyFile or certificate",
+            "m.yaml: groups[0].authentication: set preSharedKeyFile or certificate",
         ),
         (
             "protocol: TCP, sourcePorts",
@@ -204,7 +207,7 @@ fn each_bad_value_is_named_with_its_field_and_a_remedy() {
 
 #[test]
 fn a_bad_port_or_protocol_is_refused_where_it_stands() {
-    assert!(complaint("\"22\"", "\"22x\"").contains("`22x` is no port or port range"));
+    assert!(complaint("\"22\"", "\"22x\"").contains("`22x` is not a port or port range"));
     assert!(
         complaint("protocol: TCP, destination", "protocol: TPC, destination")
             .contains("protocol `TPC` is unknown")

@@ -12,10 +12,10 @@ use super::report::Report;
 /// Error from a control socket request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("{socket}: no answer: {cause}; is the member running?")]
+    #[error("{socket}: no response: {cause}; is the member running?")]
     NoAnswer { socket: String, cause: io::Error },
     /// The response has an unexpected status or body.
-    #[error("{socket}: unexpected answer: {answer}")]
+    #[error("{socket}: unexpected response: {answer}")]
     Unexpected { socket: String, answer: String },
 }
 

@@ -28,7 +28,7 @@ pub fn render(report: &Report) -> String {
         (false, _) => "MISSING",
         (true, true) => "closed: only allowed flows pass",
         (true, false) if report.guard.exposed => {
-            "EXPOSED: a group was never joined, and what it may protect goes unencrypted"
+            "EXPOSED: a group was never joined, so its traffic passes unencrypted"
         }
         (true, false) => "open: protected flows only encrypted",
     };
@@ -40,7 +40,7 @@ pub fn render(report: &Report) -> String {
         format!("firewall rules  {guard}"),
         format!("device          {name} mtu {mtu}"),
         format!("packets         {sent} sent encrypted, {received} received encrypted"),
-        format!("replay windows  {kept} kept, {evicted} made room for others"),
+        format!("replay windows  {kept} kept, {evicted} evicted"),
     ];
     if !report.without_multicast.is_empty() {
         let interfaces = report.without_multicast.join(", ");

@@ -184,10 +184,10 @@ mod tests {
     #[test]
     fn both_libraries_agree_with_an_independent_one() {
         let material: Vec<u8> = (0..36).collect();
-        let key = KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 octets");
+        let key = KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 bytes");
         let (nonce, associated) = ([7; 12], [9; 8]);
         let mut expected = vec![0x5a; 333];
-        let cipher = aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 octets");
+        let cipher = aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes");
         let tag = cipher
             .encrypt_inout_detached(&nonce.into(), &associated, expected.as_mut_slice().into())
             .expect("short");
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn chacha20_poly1305_seals_the_example_of_its_rfc() {
         let material: Vec<u8> = (0x80..=0x9f).chain(0xa0..=0xa3).collect();
-        let key = KeyMaterial::new(Algorithm::ChaCha20Poly1305, &material).expect("36 octets");
+        let key = KeyMaterial::new(Algorithm::ChaCha20Poly1305, &material).expect("36 bytes");
         let mut nonce = [0; 12];
         nonce[..4].copy_from_slice(&key.salt());
         nonce[4..].copy_from_slice(&[0x10, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17]);
@@ -239,7 +239,7 @@ mod tests {
     fn fingerprints_tell_keys_apart_and_recognise_them() {
         let provider = Provider::choose();
         let key =
-            |octet: u8| KeyMaterial::new(Algorithm::Aes128Gcm, &[octet; 20]).expect("20 octets");
+            |octet: u8| KeyMaterial::new(Algorithm::Aes128Gcm, &[octet; 20]).expect("20 bytes");
         assert_eq!(provider.fingerprint(&key(1)), provider.fingerprint(&key(1)));
         assert_ne!(provider.fingerprint(&key(1)), provider.fingerprint(&key(2)));
     }

@@ -240,8 +240,8 @@ mod tests {
         let mut budget = Budget::new(start);
         let looks = looks_in_vain(&mut budget, start, 10_000);
         let most = STEP * 10_000 / SHARE + MOST_SAVED;
-        assert!(LOOK * looks <= most, "{looks} looks");
-        assert!(LOOK * (looks + 2) > most - MOST_SAVED, "{looks} looks");
+        assert!(LOOK * looks <= most, "{looks} spins");
+        assert!(LOOK * (looks + 2) > most - MOST_SAVED, "{looks} spins");
     }
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
         };
         assert!(
             !dense_after(Duration::from_micros(100), 1).dense,
-            "answers, bursts"
+            "request/response traffic and GRO batches have a low rate"
         );
         let mut density = dense_after(Duration::from_micros(100), 10);
         assert!(density.dense);
@@ -285,7 +285,10 @@ mod tests {
         assert!(one_by_one(true, 1, 100));
         assert!(!one_by_one(true, 2, 200), "two packets");
         assert!(!one_by_one(true, 1, 60_000), "a burst");
-        assert!(!one_by_one(false, 1, 100), "one that waited already");
+        assert!(
+            !one_by_one(false, 1, 100),
+            "a packet that was already queued"
+        );
     }
 
     #[test]
@@ -297,7 +300,7 @@ mod tests {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).expect("an event");
         let mut sources = [PollFd::new(event.as_fd(), PollFlags::POLLIN)];
         assert_eq!(look(&mut sources, Instant::now()), Ok(false));
-        event.write(1).expect("room");
+        event.write(1).expect("eventfd write");
         assert_eq!(look(&mut sources, Instant::now()), Ok(true));
         assert_eq!(BusyPoll::new().wait(&mut sources, false), Ok(true));
     }

@@ -129,7 +129,7 @@ impl Diversion {
             if !self.rules.interfaces.is_empty()
                 && let Err(error) = remove_table(TableFamily::Netdev, &self.rules.table)
             {
-                tracing::debug!(%error, "cannot remove earlier rules for raw ESP");
+                tracing::debug!(%error, "cannot remove stale nftables rules of the raw ESP fast path");
             }
         });
     }
@@ -181,11 +181,11 @@ fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
         // ruleset.
         let added = rules.add(&together);
         if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&together))) {
-            tracing::debug!(%error, "cannot divert raw ESP");
+            tracing::debug!(%error, "cannot add flows to the raw ESP fast path");
         }
     }
     if let Err(error) = remove_table(TableFamily::Netdev, &rules.table) {
-        tracing::debug!(%error, "cannot remove the rules for raw ESP");
+        tracing::debug!(%error, "cannot remove the nftables rules of the raw ESP fast path");
     }
 }
 
@@ -324,8 +324,11 @@ mod tests {
             loop {
                 match send(OURS.spi).as_slice() {
                     [true] => break,
-                    [false] => assert!(Instant::now() < deadline, "the stack goes on with it"),
-                    other => panic!("{} packets for one", other.len()),
+                    [false] => assert!(
+                        Instant::now() < deadline,
+                        "the flow never moved to the fast path"
+                    ),
+                    other => panic!("sent one packet, received {}", other.len()),
                 }
             }
             assert_eq!(send(Spi(0x1234_5679)), [false]);

@@ -62,7 +62,11 @@ impl Files {
                     devices.push(Arc::new(file));
                     sockets.push(Sockets::none(mark));
                 }
-                _ => return Err(io::Error::other(format!("unknown kind of file {octet}"))),
+                _ => {
+                    return Err(io::Error::other(format!(
+                        "unknown file descriptor tag {octet}"
+                    )));
+                }
             }
         }
         let sockets = sockets.into_iter().map(Arc::new).collect();

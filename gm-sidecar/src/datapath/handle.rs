@@ -143,7 +143,9 @@ impl Handle {
                 Ok(reports) => {
                     handle.spawn("getvpn-paths", "path report", move || reports.run())?
                 }
-                Err(error) => tracing::debug!(%error, "cannot read path MTU reports of routers"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot capture ICMP path MTU errors for forwarded traffic")
+                }
             }
         }
         for (queue, (tun, sockets)) in tuns.into_iter().zip(sockets).enumerate() {
@@ -197,10 +199,10 @@ impl Handle {
         };
         if let Some(socket) = self.any_socket() {
             if let Err(error) = link::set_queue_length(self.tun_index, QUEUE) {
-                tracing::warn!(%error, "cannot lengthen the device's queue; bursts may lose packets");
+                tracing::warn!(%error, "cannot increase the TUN device's queue length; bursts may lose packets");
             }
             if let Err(error) = link::disable_link_local(self.tun_index) {
-                tracing::debug!(%error, "the device keeps an IPv6 link-local address");
+                tracing::debug!(%error, "cannot disable the TUN device's IPv6 link-local address");
             }
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;
         }

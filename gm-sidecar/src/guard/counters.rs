@@ -74,7 +74,7 @@ mod tests {
     fn counters_are_those_that_nft_lists() {
         in_own_network(|| {
             ip("link set lo up");
-            assert_eq!(read("t").expect("an answer"), BTreeMap::new());
+            assert_eq!(read("t").expect("netlink query"), BTreeMap::new());
             let rules = "table inet t { counter seen { }; counter other { packets 7 bytes 8 }; \
                          chain c { type filter hook output priority 0; udp dport 9 counter name seen; }; }; \
                          table inet t2 { counter third { }; }";
@@ -88,7 +88,7 @@ mod tests {
                 .expect("nft")
                 .stdout;
             let listed = crate::guard::Inspection::parse(&String::from_utf8_lossy(&listing));
-            let counted = read("t").expect("an answer");
+            let counted = read("t").expect("netlink query");
             assert_eq!(counted, listed.counters);
             assert_eq!((counted["seen"], counted["other"]), (3, 7));
         });

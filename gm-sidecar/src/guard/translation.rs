@@ -38,7 +38,7 @@ pub fn keep_addresses(member: &str, mark: u32) -> Result<bool, GuardError> {
                 "this host uses address translation; encrypted packets are exempt"
             ),
             Err(error) => {
-                tracing::warn!(%error, "cannot reset address translations of encrypted packets; they continue until the flow is idle");
+                tracing::warn!(%error, "cannot delete conntrack entries of source-NATed ESP flows; the flows stay translated until they are idle");
             }
         }
     } else if is_there && !is_needed {
@@ -105,7 +105,7 @@ mod tests {
         in_own_network(|| {
             let listed = || nft(&["list", "ruleset"], "").expect("nft").stdout;
             let keeps = || {
-                keep_addresses("m-1", 0x47).expect("the kernel takes it");
+                keep_addresses("m-1", 0x47).expect("sync the SNAT exemption");
                 String::from_utf8_lossy(&listed()).contains("getvpn_m-1_addresses")
             };
             let chain = |kind: &str| {

@@ -123,7 +123,7 @@ impl IkeSockets {
         let socket = Socket::from(socket);
         for &interface in interfaces {
             if let Err(error) = act(&socket, group, interface) {
-                tracing::debug!(?group, interface, %error, "multicast membership unchanged");
+                tracing::debug!(?group, interface, %error, "cannot change multicast membership");
             }
         }
     }

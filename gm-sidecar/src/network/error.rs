@@ -5,7 +5,7 @@ use super::BANK;
 /// Error changing routes or routing rules, or validating an interface.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    #[error("routing: the kernel's netlink socket cannot be opened")]
+    #[error("routing: cannot open a netlink socket")]
     Open(#[source] std::io::Error),
     #[error(
         "routing: the kernel refused to {action} for lack of privileges; run as root or with the \
@@ -14,11 +14,11 @@ pub enum NetworkError {
     Forbidden { action: String },
     #[error("routing: the kernel refused to {action}: {cause}")]
     Refused { action: String, cause: String },
-    #[error("interfaces: there is no interface `{0}`; name one that `ip link` shows")]
+    #[error("interfaces: there is no interface `{0}`; specify an interface listed by `ip link`")]
     NoInterface(String),
     #[error(
-        "interfaces: `{interface}` is a tunnel that encrypts by itself ({kind}), and its packets would be \
-         encrypted twice; name the interface that the group's traffic takes without the tunnel"
+        "interfaces: `{interface}` is a tunnel that encrypts by itself ({kind}), and its packets \
+         would be encrypted twice; specify the underlying interface instead"
     )]
     Encrypting {
         interface: String,
@@ -31,14 +31,14 @@ pub enum NetworkError {
     )]
     Stacked { lower: String, upper: String },
     #[error(
-        "interfaces: none of {0} has an address or a route, so no traffic is protected; name the interface that \
-         `ip route get` shows for another member"
+        "interfaces: none of {0} has an address or a route, so no traffic is protected; specify \
+         the interface that `ip route get` shows for another member"
     )]
     Unused(String),
     /// `localInterface` has no address of the key server's IP version.
     #[error(
-        "localInterface: `{interface}` has no address of the IP version of {remote}; give it one, or \
-         name another interface"
+        "localInterface: `{interface}` has no address of the same IP version as {remote}; add an \
+         address or specify another interface"
     )]
     NoAddress {
         interface: String,

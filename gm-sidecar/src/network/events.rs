@@ -117,7 +117,7 @@ mod tests {
                 }
                 for switch in ["rp_filter", "forwarding"] {
                     let path = format!("/proc/sys/net/ipv4/conf/eth0/{switch}");
-                    std::fs::write(path, "1").expect("a switch");
+                    std::fs::write(path, "1").expect("write sysctl");
                     assert!(events.rest().expect("a socket"), "{switch}");
                 }
                 ip("route show");
@@ -131,7 +131,7 @@ mod tests {
                     events.looked(Duration::from_millis(1));
                     assert!(
                         events.next() <= Instant::now(),
-                        "short looks follow each other"
+                        "short checks are not delayed"
                     );
                 }
                 events.looked(Duration::from_secs(60));

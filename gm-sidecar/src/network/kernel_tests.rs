@@ -71,7 +71,7 @@ fn gateway() {
         ip(words);
     }
     for switch in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-        std::fs::write(format!("/proc/sys/net/{switch}"), "1").expect("a switch");
+        std::fs::write(format!("/proc/sys/net/{switch}"), "1").expect("write sysctl");
     }
 }
 
@@ -84,12 +84,12 @@ fn in_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, scene: fn()
         runtime.block_on(async {
             let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
             let network = Network::open(&config, &protected, "getvpn0").await;
-            let network = network.expect("the kernel answers");
+            let network = network.expect("open rtnetlink");
             let device = network
                 .kernel
                 .index_of("getvpn0")
                 .await
-                .expect("made above");
+                .expect("TUN device exists");
             work(network, device).await;
         });
     });
@@ -111,11 +111,7 @@ fn the_routers_beside_a_host_are_those_of_its_own_routes() {
         ip("route add 10.8.0.0/16 nexthop via 10.1.1.9 nexthop via 10.1.1.8");
         ip("route add 10.9.0.0/16 via 10.1.1.7 table 100");
         ip("route add fd00:8::/64 via fe80::1 dev eth0");
-        let found = network
-            .kernel
-            .next_hops()
-            .await
-            .expect("the kernel answers");
+        let found = network.kernel.next_hops().await.expect("list next hops");
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.1.1.8", "10.1.1.9", "192.0.2.2", "fd00:1::1"]);
     };
@@ -257,7 +253,7 @@ fn what_is_closed_enters_the_device_and_is_refused_without_it() {
         let gone = network.apply(&plan, tun).await.expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
-        network.remove().await.expect("its end");
+        network.remove().await.expect("remove routing");
         assert!(!output("route show table all").contains("proto 179"));
         assert_eq!(ways()[..1], ["eth0"]);
     };
@@ -286,12 +282,12 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
             let mut network =
                 Network::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")
                     .await
-                    .expect("the kernel answers");
+                    .expect("open rtnetlink");
             let device = network
                 .kernel
                 .index_of("getvpn0")
                 .await
-                .expect("made above");
+                .expect("TUN device exists");
             let first = plan(&[
                 (Treatment::Clear, "10.1.0.0/16"),
                 (PROTECT, "10.0.0.0/8"),
@@ -316,7 +312,7 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
             assert!(enters("10.1.0.1") && !enters("10.2.0.1"));
             assert!(enters("fd00:1::1") && !enters("fd00:2::1"));
 
-            network.remove().await.expect("its end");
+            network.remove().await.expect("remove routing");
             for what in [
                 "rule",
                 "-6 rule",

@@ -93,7 +93,7 @@ mod tests {
             let rules = join(family, list(10..13), list(20..22), None);
             let to = |at: usize| {
                 let places = rules[at].onward.expect("a jump");
-                at + usize::try_from(places).expect("a place")
+                at + usize::try_from(places).expect("offset fits usize")
             };
             assert_eq!((rules[2].table, rules[6].table), (10, 20));
             let first = if family == Family::V4 { 2 } else { 6 };

@@ -74,7 +74,7 @@ impl MulticastMirror {
                         self.held.insert((group, device), socket);
                     }
                     Err(error) => {
-                        tracing::debug!(%group, device, %error, "multicast group not joined");
+                        tracing::debug!(%group, device, %error, "cannot join a protected multicast group");
                     }
                 }
             }

@@ -129,7 +129,7 @@ impl Enrolment {
             group_ids: self.report().group_ids(),
         };
         let answer = self.operator.post(ENROL, &request, Duration::ZERO).await?;
-        let answer: EnrolAnswer = answer.ok_or("the operator answered nothing")?;
+        let answer: EnrolAnswer = answer.ok_or("the operator returned an empty response")?;
         state::write_certificates(&self.surroundings.state, &answer.certificates)?;
         if self.operator.follow(&answer.authorities) {
             state::write_authorities(&self.surroundings.state, &answer.authorities)?;
@@ -268,7 +268,7 @@ impl Enrolment {
             return self.enrol().await.map(Some);
         }
         let update = self.understand(&answer)?;
-        tracing::info!(revision = self.revision, "a new configuration");
+        tracing::info!(revision = self.revision, "received a new configuration");
         Ok(Some(update))
     }
 

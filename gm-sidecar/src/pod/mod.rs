@@ -90,7 +90,7 @@ pub enum PodError {
     Guard(#[from] GuardError),
     #[error(transparent)]
     Run(#[from] RunError),
-    #[error("no certificate request could be made: {0}")]
+    #[error("cannot create a certificate signing request: {0}")]
     Request(String),
 }
 
@@ -122,7 +122,7 @@ impl Surroundings {
             .iter()
             .find(|it| check_interface("", it).is_err())
         {
-            let problem = format!("`{name}` is no interface name");
+            let problem = format!("`{name}` is not a valid interface name");
             return Err(PodError::Environment(place::INTERFACES, problem));
         }
         let failure_mode = match variable(place::FAILURE_MODE)?.as_str() {
@@ -284,7 +284,12 @@ fn endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(place::ENDPOINT_FILE);
     let text = std::fs::read_to_string(&path).map_err(|error| PodError::file(&path, error))?;
     let text = text.trim();
-    let unusable = |_| PodError::file(&path, format!("`{text}` is no address and port"));
+    let unusable = |_| {
+        PodError::file(
+            &path,
+            format!("`{text}` is not a valid IP address and port"),
+        )
+    };
     text.parse().map_err(unusable)
 }
 

@@ -62,12 +62,12 @@ pub struct Operator {
 #[derive(Debug, thiserror::Error)]
 pub enum Unanswered {
     /// The request failed without a valid response. A retry may succeed.
-    #[error("the operator does not answer: {0}")]
+    #[error("request to the operator failed: {0}")]
     Unreachable(String),
     /// The operator returned 503 Service Unavailable with this message.
     #[error("{0}")]
     NotReady(String),
-    #[error("the operator refuses: {reason}: {message}")]
+    #[error("the operator rejected the request: {reason}: {message}")]
     Refused { reason: String, message: String },
 }
 
@@ -166,7 +166,7 @@ impl Operator {
                     understood::<()>(status, &body)?;
                 }
             }
-            Err(failed("no replica that is the leader was reached"))
+            Err(failed("cannot reach the leader replica"))
         };
         timeout(ANSWER, subscribe).await
     }
@@ -184,7 +184,7 @@ impl Operator {
             .map_err(failed)?;
         let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
         let mut authorization = header::HeaderValue::from_str(&authorization)
-            .map_err(|_| failed("the token is no text"))?;
+            .map_err(|_| failed("the token is not a valid HTTP header value"))?;
         authorization.set_sensitive(true);
         let request = request
             .method(Method::POST)
@@ -221,7 +221,7 @@ impl Operator {
         };
         match tokio::time::timeout(CONNECT, connect).await {
             Ok(result) => result.map_err(|error| failed_at(&endpoint.to_string(), &error)),
-            Err(_) => Err(failed(format!("{endpoint}: no connection in time"))),
+            Err(_) => Err(failed(format!("{endpoint}: connection timed out"))),
         }
     }
 
@@ -237,7 +237,7 @@ async fn timeout<T>(
     request: impl Future<Output = Result<T, Unanswered>>,
 ) -> Result<T, Unanswered> {
     let result = tokio::time::timeout(limit, request).await;
-    result.map_err(|_| failed("no answer in time"))?
+    result.map_err(|_| failed("timed out waiting for a response"))?
 }
 
 async fn read_body(response: Response<Incoming>) -> Result<Bytes, Unanswered> {
@@ -273,7 +273,7 @@ fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, Box<dyn Error>>
     roots.retain(|certificate| trust.covers(certificate));
     if roots.is_empty() && !trust.authorities.is_empty() {
         return Err(
-            "none of these authorities is the operator's that this pod was made for; if the operator was installed again, create the pod again"
+            "no CA in this bundle matches the operator CA pinned when the pod was created; if the operator was reinstalled, recreate the pod"
                 .into(),
         );
     }
@@ -291,7 +291,7 @@ fn understood<A: DeserializeOwned>(
     if status.is_success() {
         return serde_json::from_slice(body)
             .map(Some)
-            .map_err(|error| failed(format!("an unreadable answer: {error}")));
+            .map_err(|error| failed(format!("cannot parse the response: {error}")));
     }
     let refusal: Refusal = serde_json::from_slice(body).unwrap_or_else(|_| Refusal {
         reason: status.as_str().to_owned(),
@@ -345,12 +345,14 @@ mod tests {
             answer.map_err(|error| error.to_string())
         };
         assert_eq!(ask("operator.test", &fingerprint).await, Ok(Some(7)));
-        assert_eq!(ask("", "").await, Ok(Some(7)), "as in earlier pods");
+        assert_eq!(ask("", "").await, Ok(Some(7)), "older pods have no pins");
         let other = "0".repeat(64);
-        let refused = ask("operator.test", &other).await.expect_err("a stranger");
-        assert!(refused.contains("none of these authorities"), "{refused}");
+        let refused = ask("operator.test", &other)
+            .await
+            .expect_err("the CA is not pinned");
+        assert!(refused.contains("no CA in this bundle"), "{refused}");
         let refused = ask("another.test", &fingerprint).await;
-        refused.expect_err("the file does not say who the operator is");
+        refused.expect_err("the pinned name overrides the server name file");
     }
 
     #[test]
@@ -389,7 +391,7 @@ mod tests {
         let refused = understood::<u32>(StatusCode::FORBIDDEN, body).expect_err("refused");
         assert_eq!(
             refused.to_string(),
-            "the operator refuses: NotSelected: no GroupMember chooses it"
+            "the operator rejected the request: NotSelected: no GroupMember chooses it"
         );
         let later = understood::<u32>(StatusCode::SERVICE_UNAVAILABLE, body).expect_err("later");
         assert!(matches!(later, Unanswered::NotReady(_)));

@@ -33,7 +33,7 @@ pub(super) fn write_certificates(
         // Defence in depth against path traversal. The API server already rejects names that
         // contain a path.
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
-            return Err(PodError::file(&group, "is no name of a group"));
+            return Err(PodError::file(&group, "is not a valid group name"));
         }
         private_directory(&group).map_err(|error| PodError::file(&group, error))?;
         replace(&group.join(place::CHAIN_FILE), &certificate.chain)?;

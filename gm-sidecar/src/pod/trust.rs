@@ -32,7 +32,7 @@ impl Trust {
         match authorities.iter().find(|it| !is_fingerprint(it)) {
             Some(other) => Err(PodError::Environment(
                 place::OPERATOR_AUTHORITIES,
-                format!("`{other}` is no SHA-256 fingerprint of 64 digits in lower case"),
+                format!("`{other}` is not a SHA-256 fingerprint (64 lowercase hex digits)"),
             )),
             None => Ok(Self { name, authorities }),
         }
@@ -104,7 +104,7 @@ mod tests {
         let mut trust = Trust::new(None, Some(&written)).expect("fingerprints");
         assert!(!trust.covers(b"an authority"));
         assert!(!trust.follow(&[one.clone(), two.clone()]), "known");
-        assert!(!trust.follow(&[]), "an earlier operator says nothing");
+        assert!(!trust.follow(&[]), "older operators send no fingerprints");
         assert!(!trust.follow(&["nonsense".to_owned()]));
         let hash = runtime::tls::fingerprint(b"an authority");
         assert!(trust.follow(&[two, hash]));

@@ -33,7 +33,7 @@ pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
         }
         let hint = match error {
             CertificateError::UnknownIssuer { .. } => {
-                "; if that is an intermediate authority, add its certificate to `chainFile`"
+                "; if the issuer is an intermediate CA, add its certificate to `chainFile`"
             }
             _ => "",
         };
@@ -66,7 +66,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         .collect();
     if config.interfaces.len() > 1 && config.local_interface.is_none() {
         found.push(format!(
-            "localInterface: not set, so the routes choose from which of {} this member registers, and that may change; name one",
+            "localInterface: not set, so routing decides which of {} this member registers from, and that can change; set it to one interface",
             config.interfaces.join(", ")
         ));
     }
@@ -131,7 +131,7 @@ fn taken_ports(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
     for port in needed.into_iter().filter(|port| *port != 0) {
         if taken(["udp", "udp6"], port, None) {
             found.push(format!(
-                "another program has UDP port {port}; end it, or look with `ss -lunp` which it is"
+                "UDP port {port} is in use by another process; find it with `ss -lunp` and stop it"
             ));
         }
     }
@@ -145,7 +145,7 @@ fn taken_ports(config: &Config, table: impl Fn(&str) -> String) -> Vec<String> {
 }
 
 fn metrics_taken(listen: SocketAddr) -> String {
-    format!("metrics.listen: another program may have {listen}; look with `ss -ltnp` which it is")
+    format!("metrics.listen: {listen} may be in use by another process; find it with `ss -ltnp`")
 }
 
 /// Returns whether a `/proc/net` socket table has an entry with this local port and, if given,

@@ -163,9 +163,9 @@ mod tests {
                 let watch = Watch::new(&question("127.0.0.9:443", Means::Udp), device);
                 let watch = watch.expect("rules");
                 ours.send_to(b"?", host).expect("sent");
-                let (_, from) = theirs.recv_from(&mut [0]).expect("the question");
+                let (_, from) = theirs.recv_from(&mut [0]).expect("receive the probe");
                 theirs.send_to(b"!", from).expect("sent");
-                ours.recv_from(&mut [0]).expect("the answer");
+                ours.recv_from(&mut [0]).expect("receive the response");
                 assert_eq!(watch.packets().expect("counters"), counted, "{device}");
             }
             let left = nft(&["list", "tables"], "").expect("a list").stdout;

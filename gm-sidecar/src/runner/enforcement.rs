@@ -203,7 +203,7 @@ impl Enforcement {
         let counted = match self.guard.counters() {
             Ok(counted) => counted,
             Err(error) => {
-                tracing::debug!(%error, "cannot read the counters of the firewall rules alone");
+                tracing::debug!(%error, "cannot read the firewall counters over netlink; falling back to `nft`");
                 return self.look_at_guard();
             }
         };

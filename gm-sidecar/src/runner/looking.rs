@@ -44,10 +44,10 @@ impl KernelNews {
     /// Subscribes to netlink events. Call this before the first check, so that no change is missed.
     pub(super) fn listen(member: &str) -> Self {
         let rules = RuleEvents::of(member).inspect_err(|error| {
-            tracing::warn!(%error, "changes of the firewall rules are detected later");
+            tracing::warn!(%error, "cannot subscribe to nftables events; falling back to polling");
         });
         let network = NetworkEvents::listen().inspect_err(|error| {
-            tracing::warn!(%error, "changes of the network are detected later");
+            tracing::warn!(%error, "cannot subscribe to rtnetlink events; falling back to polling");
         });
         Self {
             rules: rules.ok(),
@@ -81,7 +81,7 @@ impl Runner {
         match news {
             News::Rules(told) => {
                 let change = told.inspect_err(|error| {
-                    tracing::warn!(%error, "changes of the firewall rules are detected later from now on");
+                    tracing::warn!(%error, "cannot receive nftables events; falling back to polling");
                     self.news.rules = None;
                 });
                 self.enforcement.restore_guard(change.ok());
@@ -89,7 +89,7 @@ impl Runner {
             }
             News::Network(told) => {
                 if let Err(error) = told {
-                    tracing::warn!(%error, "changes of the network are detected later from now on");
+                    tracing::warn!(%error, "cannot receive rtnetlink events; falling back to polling");
                     self.news.network = None;
                 }
                 self.look_at_network().await;

@@ -31,7 +31,7 @@ impl Runner {
             settings.queues = config.queues();
         }
         if let Err(error) = self.ike.reach(&config.key_servers()) {
-            tracing::error!(%error, "no socket for some key servers");
+            tracing::error!(%error, "cannot open an IKE socket for some key servers");
         }
         self.enforcement.set_ike_ports(self.ike.ports());
         self.enforcement.set_key_servers(&config.key_servers());
@@ -98,7 +98,7 @@ impl Runner {
                     self.health.unblock(NETWORK_POLICIES);
                 }
                 Err(error) => {
-                    tracing::error!(%error, "cannot update the rules of NetworkPolicies; retrying");
+                    tracing::error!(%error, "cannot update the NetworkPolicy rules; retrying");
                     self.health.block(NETWORK_POLICIES, error.to_string());
                 }
             }

@@ -90,8 +90,8 @@ async fn close_by_routes(config: &Config, plan: &TrafficPlan) {
     };
     match closed.await {
         Ok(()) => tracing::warn!(
-            "no firewall rules can be installed; routes refuse everything that may not be clear, until the member starts or \
-             `gm-sidecar cleanup` removes them"
+            "no firewall rules can be installed; routes block all traffic that is not allowed \
+             unencrypted, until the member starts or `gm-sidecar cleanup` removes them"
         ),
         Err(error) => tracing::error!(%error, "no firewall rules are active"),
     }
@@ -112,7 +112,9 @@ pub async fn close_despite(path: &Path) -> Result<(), RunError> {
     match Remains::read(path) {
         Some(Remains { guard, plan }) => hold(&guard, &plan).await,
         None => {
-            tracing::warn!("the firewall rules are unchanged: the file names no member");
+            tracing::warn!(
+                "the firewall rules are unchanged: the configuration has no valid member name"
+            );
             Ok(())
         }
     }
@@ -342,7 +344,7 @@ fn explain_start(error: &StartError) -> String {
             "; another process holds the device: is this member running already?"
         }
         (StartError::Socket { .. }, Some(io::ErrorKind::AddrInUse)) => {
-            "; UDP port 4500 is in use by another process, for example an IPsec daemon: end it"
+            "; UDP port 4500 is in use by another process, for example an IPsec daemon; stop that process"
         }
         (StartError::Socket { .. }, Some(io::ErrorKind::PermissionDenied)) => {
             "; run as root or with the capabilities CAP_NET_ADMIN and CAP_NET_RAW"

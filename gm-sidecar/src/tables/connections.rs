@@ -47,10 +47,7 @@ pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
     };
     match connections::forget(|sent, reply| is_stale(sent, reply) == Some(true)) {
         Ok(0) => {}
-        Ok(count) => tracing::info!(
-            count,
-            "connections to changed Services are translated again"
-        ),
+        Ok(count) => tracing::info!(count, "deleted stale conntrack entries of changed Services"),
         Err(error) => {
             tracing::warn!(%error, "cannot reset UDP connections to removed endpoints; they continue until they are idle");
         }

@@ -136,7 +136,7 @@ impl State {
             .kernel
             .as_mut()
             .filter(|it| it.roster.is_current && it.roster.rules.is_some());
-        let kernel = kernel.ok_or_else(|| io::Error::other("the kernel has no roster"))?;
+        let kernel = kernel.ok_or_else(|| io::Error::other("the roster table is not installed"))?;
         Ok(Reader {
             netlink: &mut kernel.writer,
             table: &kernel.roster.name,

@@ -53,7 +53,7 @@ impl Capture {
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
                 .expect("a socket");
             socket.set_mark(MARK).expect("root may mark");
-            socket.set_broadcast(true).expect("everybody may");
+            socket.set_broadcast(true).expect("enable broadcast");
             UdpSocket::from(socket)
         });
         Self {
@@ -73,11 +73,11 @@ impl Capture {
             end.windows(LAST.len()).any(|window| window == LAST)
         });
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a process number"));
-        kill(pid, Signal::SIGTERM).expect("tcpdump is ours");
-        self.child.wait().expect("its end");
+        kill(pid, Signal::SIGTERM).expect("signal tcpdump");
+        self.child.wait().expect("wait for exit");
         let octets = std::fs::read(&self.file).expect("the capture");
         let word = |at: usize| {
-            u32::from_le_bytes(octets[at..at + 4].try_into().expect("four octets")) as usize
+            u32::from_le_bytes(octets[at..at + 4].try_into().expect("four bytes")) as usize
         };
         let mut frames = Vec::new();
         let mut at = 24;

@@ -258,7 +258,7 @@ fn a_path_that_carries_less_is_learned() {
     }
     assert!(
         pair.left.drops(DropReason::TooBig) > 0,
-        "that is how it was learned"
+        "the path MTU is learned from an oversized packet"
     );
 }
 
@@ -277,7 +277,7 @@ fn a_swap_of_the_data_plane_loses_nothing() {
         assert_eq!(
             end.all_drops(),
             [],
-            "the counters went on, so no packet looks repeated"
+            "sequence counters survive a reinstall, so no packet looks replayed"
         );
     }
 }

@@ -97,7 +97,7 @@ pub(crate) fn pair(manner: Manner) -> Pair {
     };
     // The veth link gets carrier shortly after both ends are up. Packets sent before that are lost.
     for end in [&pair.left, &pair.right] {
-        wait_until("the cable to be connected", || {
+        wait_until("the veth link to come up", || {
             let shown = end.command("ip link show eth0").output().expect("ip runs");
             String::from_utf8_lossy(&shown.stdout).contains("state UP")
         });
@@ -158,7 +158,7 @@ impl Pair {
         for end in [&self.left, &self.right] {
             let mut plane = self.plane(end.sender);
             change(&mut plane);
-            end.handle.install(plane).expect("a sound data plane");
+            end.handle.install(plane).expect("a valid data plane");
         }
     }
 
@@ -174,7 +174,7 @@ impl Pair {
                 association: 1,
                 family,
                 // The two SAs must not share a key.
-                key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 octets"),
+                key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 bytes"),
                 sender_id_bits: 24,
                 sender_ids: sender_ids.clone(),
                 volume: None,
@@ -243,7 +243,7 @@ impl End {
     pub(crate) fn install_nothing(&self) {
         self.handle
             .install(DataPlane::default())
-            .expect("an empty data plane is sound");
+            .expect("an empty data plane is valid");
     }
 
     /// Builds a command that runs in this host's network namespace.

@@ -40,7 +40,7 @@ fn queues_share_the_flows_and_keep_each_in_order() {
         for number in 0..DATAGRAMS {
             for (from, to) in &flows {
                 let to = to.local_addr().expect("bound");
-                from.send_to(&number.to_be_bytes(), to).expect("taken");
+                from.send_to(&number.to_be_bytes(), to).expect("send");
             }
         }
         for (_, to) in &flows {
@@ -64,7 +64,10 @@ fn queues_share_the_flows_and_keep_each_in_order() {
             .collect();
         let received = carried(&pair.right);
         let received: Vec<u64> = received.iter().map(|it| it.received_packets).collect();
-        assert_eq!(sent, received, "what a queue sends, one queue receives");
+        assert_eq!(
+            sent, received,
+            "each queue's packets arrive on the matching queue"
+        );
         assert!(
             sent.iter().filter(|&&packets| packets > 0).count() > 1,
             "{sent:?}"

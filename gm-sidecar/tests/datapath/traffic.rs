@@ -56,16 +56,18 @@ pub(crate) fn tcp(from: &End, to: &End, address: IpAddr, octets: usize) {
             let mut received = Vec::new();
             stream
                 .read_to_end(&mut received)
-                .expect("all of it in time");
+                .expect("read before the timeout");
             received
         });
         let mut stream = from.within(|| connect(target));
         stream.set_write_timeout(Some(LIMIT)).expect("a time-out");
-        stream.write_all(&pattern(octets)).expect("taken in time");
+        stream
+            .write_all(&pattern(octets))
+            .expect("write before the timeout");
         drop(stream);
         assert!(
             received.join().expect("no panic") == pattern(octets),
-            "what arrives is what was sent"
+            "received data differs from sent data"
         );
     });
 }
@@ -105,12 +107,18 @@ pub(crate) fn datagrams(from: &End, to: &End, address: IpAddr, octets: usize, co
     let sent = pattern(octets);
     let mut buffer = vec![0; octets + 1];
     for _ in 0..count {
-        client.send(&sent).expect("taken");
+        client.send(&sent).expect("send");
         let (length, source) = server.recv_from(&mut buffer).expect("in time");
-        assert!(buffer[..length] == sent, "what arrives is what was sent");
-        server.send_to(&buffer[..length], source).expect("taken");
+        assert!(
+            buffer[..length] == sent,
+            "received datagram differs from sent datagram"
+        );
+        server.send_to(&buffer[..length], source).expect("send");
         let length = client.recv(&mut buffer).expect("in time");
-        assert!(buffer[..length] == sent, "and what comes back too");
+        assert!(
+            buffer[..length] == sent,
+            "echoed datagram differs from sent datagram"
+        );
     }
 }
 

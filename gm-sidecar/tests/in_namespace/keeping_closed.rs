@@ -48,13 +48,15 @@ fn a_first_start_in_vain_closes_what_it_cannot_name() {
         ("gvt-first-field", "groupID: 7", "groupId: 7"),
     ] {
         let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
-        wait_until("the scene to work", || namespace.reaches_neighbour());
+        wait_until("the neighbour to be reachable", || {
+            namespace.reaches_neighbour()
+        });
         start_in_vain(&namespace, &member);
         assert!(!namespace.reaches_neighbour(), "{wrong}");
         let rules = rules(&namespace, &member);
         assert!(
             rules.contains("udp dport 9-9"),
-            "what may be clear may: {rules}"
+            "`allowClear` flows must still be allowed: {rules}"
         );
         // A corrected configuration replaces the fallback rules.
         member.edit(wrong, right);
@@ -74,7 +76,9 @@ fn whoever_types_a_first_start_in_vain_is_not_cut_off() {
         ("gvt-typed-key", "psk.key", "none.key"),
     ] {
         let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
-        wait_until("the scene to work", || namespace.reaches_neighbour());
+        wait_until("the neighbour to be reachable", || {
+            namespace.reaches_neighbour()
+        });
         let refused = member.run_at_terminal(&namespace, "run");
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
         let text = String::from_utf8_lossy(&refused.stderr);
@@ -106,7 +110,7 @@ fn start_and_kill(namespace: &Namespace, member: &Member) {
     let mut process = member.start(namespace);
     wait_until("the member to listen", || member.socket().exists());
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
     // Periodic checks alone would need minutes for 40 flushes and exceed the timeout, so this
     // requires event-driven restores.
     let mut flushed = 0;
-    wait_until("rules flushed forty times to be back each time", || {
+    wait_until("the rules to be restored after each of 40 flushes", || {
         if rules(&namespace, &member).contains("closed_outbound\" drop") {
             assert!(namespace.succeeds(&["nft", "flush", "ruleset"]));
             flushed += 1;
@@ -138,18 +142,18 @@ fn a_member_that_runs_is_not_cleaned_away() {
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
     let text = String::from_utf8_lossy(&refused.stderr).into_owned();
     let named = format!(
-        "process {} answers at {}",
+        "process {} is listening on {}",
         process.id(),
         member.socket().display()
     );
     assert!(
-        text.contains(&named) && text.contains("End it first"),
+        text.contains(&named) && text.contains("Stop the member first"),
         "{text}"
     );
     assert!(drop_rules(&namespace, &member));
     assert!(member.status(&namespace).contains("not ready"));
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
     assert!(member.run(&namespace, "cleanup").status.success());
     assert!(!drop_rules(&namespace, &member));
 }

@@ -24,8 +24,8 @@ fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_addre
     );
     let member = Member::new("gvt-local", &config);
     let _process = member.start(&namespace);
-    wait_until("the member to miss the address", || {
-        let missing = "localInterface: `wan0` has no address of the IP version of 10.99.0.1";
+    wait_until("the member to report the missing address", || {
+        let missing = "localInterface: `wan0` has no address of the same IP version as 10.99.0.1";
         member.status(&namespace).contains(missing)
     });
     inside("ip address add 10.98.0.1/32 dev wan0");

@@ -49,14 +49,16 @@ fn drop_rules(namespace: &Namespace, member: &Member) -> bool {
 fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
     let (namespace, member) = scene("gvt-survive");
     // The first packet may be lost while the veth link comes up.
-    wait_until("the scene to work", || namespace.reaches_neighbour());
+    wait_until("the neighbour to be reachable", || {
+        namespace.reaches_neighbour()
+    });
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     assert!(drop_rules(&namespace, &member));
     assert!(!namespace.reaches_neighbour(), "fail closed");
 
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
     assert!(
         drop_rules(&namespace, &member),
         "the rules outlive the process"
@@ -69,7 +71,7 @@ fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
     assert_eq!(cleaned.status.code(), Some(0), "{cleaned:?}");
     assert!(!namespace.succeeds(&["nft", "list", "table", "inet", &services]));
     assert!(!drop_rules(&namespace, &member));
-    wait_until("an answer", || namespace.reaches_neighbour());
+    wait_until("a ping reply", || namespace.reaches_neighbour());
     assert!(!namespace.output(&["ip", "rule"]).contains("proto 179"));
     assert!(!namespace.succeeds(&["ip", "link", "show", "getvpn0"]));
     assert!(!member.socket().exists());
@@ -81,13 +83,13 @@ fn the_kernel_hands_over_no_more_of_a_flow_than_fits_one_train() {
     let (namespace, member) = scene("gvt-bursts");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    wait_until("reads that fit a burst", || {
+    wait_until("the GSO size limit to be set", || {
         namespace
             .output(&["ip", "-details", "link", "show", "getvpn0"])
             .contains("gso_max_size 61000")
     });
     member.terminate(&process);
-    assert_eq!(process.wait().expect("its end").code(), Some(0));
+    assert_eq!(process.wait().expect("wait for exit").code(), Some(0));
 }
 
 #[test]
@@ -97,7 +99,7 @@ fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.terminate(&process);
-    let status = process.wait().expect("its end");
+    let status = process.wait().expect("wait for exit");
     assert_eq!(status.code(), Some(0));
     assert!(drop_rules(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
@@ -108,7 +110,7 @@ fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
     assert!(namespace.succeeds(&["nft", "flush", "ruleset"]));
     assert!(!namespace.reaches_neighbour());
     assert!(member.run(&namespace, "cleanup").status.success());
-    wait_until("an answer", || namespace.reaches_neighbour());
+    wait_until("a ping reply", || namespace.reaches_neighbour());
 }
 
 #[test]
@@ -127,7 +129,7 @@ fn removed_drop_rules_are_put_back() {
             .contains("meta mark")
     });
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn a_member_that_is_not_ready_says_what_is_missing() {
     assert!(text.contains("not ready (keys: "), "{text}");
     assert!(text.contains("closed: only allowed flows pass"), "{text}");
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
 }
 
 // GET VPN row 100
@@ -190,9 +192,9 @@ fn an_interface_that_carries_no_multicast_is_named_before_there_are_keys() {
     multicast("off");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
-    assert!(named(), "it is known from the start");
+    assert!(named(), "the interface is reported from the start");
     multicast("on");
-    wait_until("the interface to be fit for multicast", || !named());
+    wait_until("the interface to support multicast", || !named());
 }
 
 // GET VPN row 171
@@ -263,7 +265,7 @@ fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_b
         assert!(verdict.ends_with("(verdict return)"), "{verdict}");
     }
     process.kill().expect("kill -9");
-    process.wait().expect("its end");
+    process.wait().expect("wait for exit");
 }
 
 /// Timeout for every wait in these tests.

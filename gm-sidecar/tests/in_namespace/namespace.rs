@@ -209,7 +209,7 @@ impl Member {
     }
 
     pub(crate) fn remove_key(&self) {
-        std::fs::remove_file(self.path("psk.key")).expect("it is there");
+        std::fs::remove_file(self.path("psk.key")).expect("key file exists");
     }
 
     /// Starts the member in `namespace`.
@@ -259,7 +259,7 @@ impl Member {
     /// Returns the output of `gm-sidecar status`, retrying while the member starts.
     pub(crate) fn status(&self, namespace: &Namespace) -> String {
         let mut said = String::new();
-        wait_until("the member to say how it is", || {
+        wait_until("the member's status", || {
             let shown = self.run(namespace, "status");
             said = String::from_utf8_lossy(&shown.stdout).into_owned();
             shown.status.success()
@@ -270,7 +270,7 @@ impl Member {
     /// Returns the member's status as JSON, retrying while the member starts.
     pub(crate) fn report(&self, namespace: &Namespace) -> serde_json::Value {
         let mut report = serde_json::Value::Null;
-        wait_until("the member to say how it is", || {
+        wait_until("the member's status", || {
             let shown = self
                 .command(namespace, "status")
                 .args(["-o", "json"])
@@ -286,7 +286,7 @@ impl Member {
     /// member's PID.
     pub(crate) fn terminate(&self, process: &Child) {
         let id = Pid::from_raw(i32::try_from(process.id()).expect("a process id"));
-        kill(id, Signal::SIGTERM).expect("it runs");
+        kill(id, Signal::SIGTERM).expect("process is running");
     }
 
     pub(crate) fn command(&self, namespace: &Namespace, command: &str) -> Command {

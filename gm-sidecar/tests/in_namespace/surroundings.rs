@@ -16,10 +16,10 @@ fn what_others_change_in_the_network_is_set_right() {
     member.status(&namespace);
     // Watch the member's first routing rule, which is the rule that `ip rule delete` removes.
     let own = || namespace.output(&["ip", "rule"]).contains("fwmark 0x47");
-    wait_until("its rules", own);
+    wait_until("the member's routing rules", own);
     let strict = "net.ipv4.conf.eth0.rp_filter";
     let mut changed = 0;
-    wait_until("each change to be set right", || {
+    wait_until("each change to be repaired", || {
         if own() && namespace.output(&["sysctl", "-n", strict]).trim() != "1" {
             // Simulate `sysctl --system` and a start of systemd-networkd.
             assert!(namespace.succeeds(&["sysctl", "-qw", &format!("{strict}=1")]));
@@ -42,7 +42,7 @@ fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
     member.status(&namespace);
     assert!(namespace.succeeds(&["ip", "link", "delete", "getvpn0"]));
     // The member exits with an error so that its supervisor restarts it.
-    assert_eq!(process.wait().expect("its end").code(), Some(1));
+    assert_eq!(process.wait().expect("wait for exit").code(), Some(1));
     assert!(drop_rules(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
 }
@@ -51,7 +51,9 @@ fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
 #[ignore = "needs root"]
 fn a_first_start_without_the_program_for_drop_rules_closes_by_routes() {
     let (namespace, member) = scene("gvt-no-nft");
-    wait_until("the scene to work", || namespace.reaches_neighbour());
+    wait_until("the neighbour to be reachable", || {
+        namespace.reaches_neighbour()
+    });
     let refused = member.run_without_nft(&namespace);
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     assert!(!drop_rules(&namespace, &member));
@@ -81,9 +83,9 @@ fn an_idle_member_starts_no_program() {
         shown["uptimeSeconds"].as_u64().expect("a number")
     };
     let called = || std::fs::read(&calls).map_or(0, |calls| calls.len());
-    wait_until("its first look at everything", || runs_for() >= 2);
+    wait_until("the first full check", || runs_for() >= 2);
     let (begin, before) = (runs_for(), called());
     assert!(before > 0);
-    wait_until("two regular looks", || runs_for() >= begin + 11);
+    wait_until("two periodic checks", || runs_for() >= begin + 11);
     assert_eq!(called(), before);
 }

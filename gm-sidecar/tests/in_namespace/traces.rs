@@ -24,7 +24,9 @@ fn an_attempt_to_register_is_traced_by_a_thread_without_more_privileges() {
 
     let mut names = BTreeSet::new();
     let mut capabilities = BTreeSet::new();
-    for thread in std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("it runs") {
+    for thread in
+        std::fs::read_dir(format!("/proc/{}/task", process.id())).expect("process is running")
+    {
         let status = std::fs::read_to_string(thread.expect("a thread").path().join("status"));
         // Ignore read errors, because a thread may have exited since it was listed.
         for line in status.unwrap_or_default().lines() {

@@ -154,7 +154,9 @@ pub enum RefusalCause {
     Group,
     /// The member identified its group by an address, a name or a string instead of a numeric ID
     /// (RFC 9838 §4.2).
-    #[error("groups have numbers here: the member must name its group by a key ID of four octets")]
+    #[error(
+        "only numeric group IDs are supported: the member must identify its group by a key ID of four bytes"
+    )]
     GroupName,
     /// The member's identity matches none of the policy's identity patterns.
     #[error("the identity is not authorised for the group")]
@@ -164,7 +166,7 @@ pub enum RefusalCause {
     Address,
     #[error("the identity was evicted from the group")]
     Evicted,
-    #[error("the group does not accept the algorithms that protect the registration")]
+    #[error("the group does not accept the IKE proposal used for the registration")]
     Proposal,
     /// The member used G-IKEv2 for a GDOI-only group, or GDOI for a group that does not enable
     /// GDOI.
@@ -174,20 +176,26 @@ pub enum RefusalCause {
     Capabilities,
     /// The group uses UDP-encapsulated ESP, which standard G-IKEv2 cannot signal to a third-party
     /// member (RFC 9838 §4.4.2).
-    #[error("the group encapsulates ESP in UDP, which third-party members cannot be told")]
+    #[error(
+        "the group encapsulates ESP in UDP, which G-IKEv2 cannot signal to third-party members"
+    )]
     Encapsulation,
     /// The group uses time-based anti-replay, which standard G-IKEv2 cannot signal to a third-party
     /// member.
-    #[error("the group uses time-based anti-replay, which third-party members cannot be told")]
+    #[error(
+        "the group uses time-based anti-replay, which G-IKEv2 cannot signal to third-party members"
+    )]
     AntiReplay,
     /// The group uses unicast rekeys, but standard G-IKEv2 can only signal a multicast rekey
     /// address to a third-party member (RFC 9838 §4.4.2).
-    #[error("the group sends rekeys by unicast, which third-party members cannot be told")]
+    #[error(
+        "the group sends rekeys by unicast, which G-IKEv2 cannot signal to third-party members"
+    )]
     RekeyTransport,
     /// The rules of an SA need more than one pair of traffic selectors, which standard G-IKEv2
     /// cannot signal to a third-party member (RFC 9838 §4.4.2).
     #[error(
-        "a security association has several Permit rules or port ranges, which third-party members cannot be told"
+        "a security association has several Permit rules or port ranges, which G-IKEv2 cannot signal to third-party members"
     )]
     Rules,
     #[error("the group has no keys yet")]
@@ -204,7 +212,7 @@ pub enum RefusalCause {
     Full,
     #[error("the registration was not committed in time")]
     TimedOut,
-    #[error("the grant could not be made")]
+    #[error("failed to build the registration response")]
     Internal,
 }
 

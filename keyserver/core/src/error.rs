@@ -6,20 +6,20 @@ use gikev2::rekey::sender::BuildError;
 /// An error while encoding or decoding a command, an outcome or a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    #[error("the value cannot be encoded")]
+    #[error("failed to encode replicated data")]
     Encode(#[source] postcard::Error),
-    #[error("there are no octets to decode")]
+    #[error("failed to decode replicated data: the input is empty")]
     Empty,
     /// The data was written in a different format version.
-    #[error("format version {found} cannot be read, only {expected}")]
+    #[error("unsupported format version {found}, expected {expected}")]
     Version {
         /// The format version that this binary supports.
         expected: u8,
         found: u8,
     },
-    #[error("the octets cannot be decoded")]
+    #[error("failed to decode replicated data")]
     Decode(#[source] postcard::Error),
-    #[error("{0} octets follow the value")]
+    #[error("{0} trailing bytes after the encoded value")]
     Trailing(usize),
 }
 
@@ -29,18 +29,18 @@ pub enum PlanError {
     /// The group has no signing key or no keys yet.
     #[error("the group has no keys yet")]
     NotEstablished,
-    #[error("the signing key cannot be used")]
+    #[error("the rekey signing key is invalid or has the wrong algorithm")]
     SigningKey,
     /// The Rekey SA's keying material has the wrong length.
-    #[error("the Rekey SA's keys cannot be used")]
+    #[error("the Rekey SA's keying material has the wrong length")]
     RekeySa,
-    #[error("the key tree refused the change")]
+    #[error("failed to update the key tree")]
     Tree(#[from] KeyTreeError),
-    #[error("the message cannot be built")]
+    #[error("failed to build the GSA_REKEY message")]
     Build(#[from] BuildError),
-    #[error("the message for members that speak GDOI cannot be built")]
+    #[error("failed to build the GDOI GROUPKEY-PUSH message")]
     Push(#[source] gdoi::push::sender::BuildError),
     /// SA numbers or SPIs are exhausted.
-    #[error("numbers of security associations are used up")]
+    #[error("security association numbers or SPIs are exhausted")]
     NumbersExhausted,
 }

@@ -235,7 +235,11 @@ mod tests {
             .filter_map(AeadAlgorithm::from_transform)
             .map(AeadAlgorithm::key_length)
             .collect();
-        assert_eq!(keys.len(), 4, "three of data SAs and one of the Rekey SA");
+        assert_eq!(
+            keys.len(),
+            4,
+            "expected three data SA ciphers and one Rekey SA cipher"
+        );
         assert!(keys.iter().all(|length| *length <= wrap), "{keys:?}");
         assert_eq!(wrap + 36, REKEY_KEYING_MATERIAL_OCTETS);
     }

@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(
             MemberIdentity::from_exact("KeyID:0x+f"),
             Some(MemberIdentity::new(&text, None)),
-            "no hexadecimal"
+            "invalid hex should be parsed as text"
         );
         for name in [
             "m-1",

@@ -55,6 +55,10 @@ mod tests {
         assert!(texts.iter().all(|(policy, protocol)| policy == protocol));
         let unsaid = RegistrationPolicy::default().proposals;
         let unsaid: Vec<IkeProposal> = unsaid.into_iter().map(ike_proposal).collect();
-        assert_eq!(unsaid, IkeProposal::DEFAULT, "members offer the same");
+        assert_eq!(
+            unsaid,
+            IkeProposal::DEFAULT,
+            "policy defaults should match the members' default proposals"
+        );
     }
 }

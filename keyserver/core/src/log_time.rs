@@ -223,7 +223,7 @@ mod tests {
         assert_eq!(
             clock.follower(later),
             LogTime(108_000),
-            "nothing heard of it yet"
+            "no command from the new primary has been applied yet"
         );
         clock.observe(later, LogTime(107_500), true, None);
         assert_eq!(clock.read(later), LogTime(107_500));

@@ -59,13 +59,13 @@ pub enum Refused {
     #[error("the identity was evicted from the group")]
     Evicted,
     /// An SPI in the command is in use or was used before.
-    #[error("an SPI is already taken")]
+    #[error("an SPI of the rekey is already allocated")]
     SpiTaken,
     /// The command contradicts itself or the state.
-    #[error("the command is not consistent")]
+    #[error("the command is malformed or inconsistent with the replicated state")]
     Inconsistent,
     /// The member registered again before this registration was committed.
-    #[error("a later registration of the member is in force")]
+    #[error("the registration was superseded by a newer registration of the same member")]
     Overtaken,
 }
 

@@ -55,7 +55,7 @@ impl Eq for SecretBytes {}
 
 impl fmt::Debug for SecretBytes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "SecretBytes({} octets)", self.0.len())
+        write!(formatter, "SecretBytes({} bytes)", self.0.len())
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     fn the_textual_form_shows_no_content() {
         assert_eq!(
             format!("{:?}", SecretBytes::new(b"key".to_vec())),
-            "SecretBytes(3 octets)"
+            "SecretBytes(3 bytes)"
         );
     }
 }

@@ -48,7 +48,7 @@ pub(super) async fn remove_peer(
             let next = links.hand_over().await;
             let next = next.ok_or_else(nobody_takes_over)?;
             let message = format!(
-                "{name} led and handed leadership to {}; ask that one to remove it",
+                "{name} was the leader and transferred leadership to {}; send the removal request there",
                 next.name
             );
             return Err(ErrorBody {

@@ -82,7 +82,7 @@ async fn rekeyed(runner: &RunnerHandle, request: AdminRequest) -> Answer<RekeyAc
         AdminAnswer::Rekeyed(accepted) => Ok(Json(accepted)),
         AdminAnswer::Done => Err(refuse(
             ErrorCode::GroupNotFound,
-            "the group was deleted meanwhile",
+            "the group was deleted while the request was in progress",
         )),
     }
 }
@@ -105,7 +105,7 @@ async fn put_group(
     let policy = body(policy)?;
     if policy.name != name {
         let of = policy.name;
-        let message = format!("name: the policy is of group `{of}`, the path names `{name}`");
+        let message = format!("name: the policy is for group `{of}`, but the path names `{name}`");
         return Err(refuse(ErrorCode::BadRequest, message));
     }
     let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {

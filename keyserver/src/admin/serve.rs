@@ -17,9 +17,7 @@ pub const ENDPOINT: Endpoint = Endpoint {
 
 /// Failure to bind the admin API listener.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "admin.listen {address}: {cause}; another process uses it, or it is no address of this host"
-)]
+#[error("admin.listen {address}: {cause}; the address is in use or does not belong to this host")]
 pub struct AdminError {
     address: SocketAddr,
     cause: String,

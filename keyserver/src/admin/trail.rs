@@ -70,7 +70,7 @@ fn refusal(access: &Access, subject: Option<&str>) -> Option<String> {
     };
     (!access.is_administrator(subject)).then(|| {
         format!(
-            "the certificate of `{subject}` is for reading alone; changes and keys need that of an administrator, in Kubernetes the Secret GROUP-admin"
+            "the certificate of `{subject}` is read-only; making changes or exporting keys requires an administrator certificate (in Kubernetes, the Secret GROUP-admin)"
         )
     })
 }

@@ -58,11 +58,11 @@ pub(super) fn resolve(
         return refuse("ike.addresses", what);
     }
     if file.ike.port == 0 || file.ike.port == file.ike.nat_traversal_port {
-        let what = "must not be 0 and not the same as natTraversalPort; the standard is 848";
+        let what = "must be non-zero and differ from natTraversalPort; the standard port is 848";
         return refuse("ike.port", what);
     }
     if file.ike.nat_traversal_port == 0 {
-        let what = "must not be 0; the standard is 4500";
+        let what = "must not be 0; the standard port is 4500";
         return refuse("ike.natTraversalPort", what);
     }
     let kinds = [
@@ -77,7 +77,8 @@ pub(super) fn resolve(
     if file.authentication.pre_shared_keys_file.is_none()
         && file.authentication.certificate.is_none()
     {
-        let what = "sets neither preSharedKeysFile nor certificate; nobody could register";
+        let what =
+            "sets neither preSharedKeysFile nor certificate; members need one of them to register";
         return refuse("authentication", what);
     }
     for (field, patterns) in [
@@ -85,7 +86,9 @@ pub(super) fn resolve(
         ("admin.administrators", &file.admin.administrators),
     ] {
         if let Some(pattern) = patterns.iter().find(|it| !it.contains('=')) {
-            let what = format!("`{pattern}` is no subject; write one such as `{READERS}`");
+            let what = format!(
+                "`{pattern}` is not a certificate subject; use a pattern such as `{READERS}`"
+            );
             return refuse(field, what);
         }
     }
@@ -122,7 +125,9 @@ fn environment_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
         .filter(|part| !part.is_empty())
         .map(|part| {
             part.parse().or_else(|_| {
-                let what = format!("`{part}` is no IP address; separate several by commas");
+                let what = format!(
+                    "`{part}` is not an IP address; separate multiple addresses with commas"
+                );
                 refuse("ike.addresses (from GETVPN_ADDRESSES)", what)
             })
         })
@@ -134,7 +139,9 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
     if let Some(domain) = &cooperative.domain
         && (domain.is_empty() || domain.len() > 189 || domain.split('.').any(str::is_empty))
     {
-        let what = format!("`{domain}` is no domain name; for example `g-ks.namespace.svc`");
+        let what = format!(
+            "`{domain}` is not a valid domain name; use a name such as `g-ks.namespace.svc`"
+        );
         return refuse(field, what);
     }
     let members = &cooperative.initial_members;
@@ -188,7 +195,8 @@ fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
         .bytes()
         .all(|octet| octet.is_ascii_lowercase() || octet.is_ascii_digit() || octet == b'-');
     if name.is_empty() || name.len() > 63 || !letters {
-        let what = format!("`{name}` is no name; use 1 to 63 lower-case letters, digits and `-`");
+        let what =
+            format!("`{name}` is not a valid name; use 1 to 63 lower-case letters, digits and `-`");
         return refuse(field, what);
     }
     Ok(())
@@ -198,7 +206,7 @@ fn check_priority(field: &str, priority: u8) -> Result<(), FieldError> {
     if (1..=100).contains(&priority) {
         return Ok(());
     }
-    refuse(field, format!("{priority} is not from 1 to 100"))
+    refuse(field, format!("{priority} is not between 1 and 100"))
 }
 
 fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
@@ -211,13 +219,14 @@ fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
         || maximum > 60_000
     {
         let what = format!(
-            "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the shortest election timeout at least twice the heartbeat, the longest more than the shortest and at most 60000 ms"
+            "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the minimum election timeout at least twice the heartbeat, and the maximum greater than the minimum and at most 60000 ms"
         );
         return refuse("timing", what);
     }
     let lifetime = timing.connection_lifetime_seconds;
     if !(SHORTEST_CONNECTION..=LONGEST_CONNECTION).contains(&lifetime) {
-        let what = format!("{lifetime} is not from {SHORTEST_CONNECTION} to {LONGEST_CONNECTION}");
+        let what =
+            format!("{lifetime} is not between {SHORTEST_CONNECTION} and {LONGEST_CONNECTION}");
         return refuse("timing.connectionLifetimeSeconds", what);
     }
     Ok(())

@@ -38,7 +38,7 @@ pub fn pre_shared_keys(path: &Path) -> Result<Vec<PreSharedKey>, ConfigError> {
         })?);
         if key.len() < 16 {
             return Err(refuse(
-                "has fewer than 32 hexadecimal digits; use at least 16 random octets, for example from `openssl rand -hex 32`",
+                "has fewer than 32 hexadecimal digits; use at least 16 random bytes, for example from `openssl rand -hex 32`",
             ));
         }
         keys.push(PreSharedKey {

@@ -107,12 +107,12 @@ fn what_file_and_environment_lack_is_named_with_field_and_variable() {
         (
             SHARED,
             environment("g_ks", "10.1.0.7"),
-            "name (from GETVPN_NAME): `g_ks` is no name",
+            "name (from GETVPN_NAME): `g_ks` is not a valid name",
         ),
         (
             SHARED,
             environment("g-ks-0", "10.1.0.7;10.1.0.8"),
-            "ike.addresses (from GETVPN_ADDRESSES): `10.1.0.7;10.1.0.8` is no IP address",
+            "ike.addresses (from GETVPN_ADDRESSES): `10.1.0.7;10.1.0.8` is not an IP address",
         ),
         (
             &no_domain,
@@ -122,7 +122,7 @@ fn what_file_and_environment_lack_is_named_with_field_and_variable() {
         (
             &SHARED.replace("g-ks.ns.svc", "g-ks..svc"),
             environment("g-ks-0", "10.1.0.7"),
-            "cooperative.domain: `g-ks..svc` is no domain name",
+            "cooperative.domain: `g-ks..svc` is not a valid domain name",
         ),
     ] {
         let error = parse_with(text, &environment).expect_err(expected);
@@ -169,9 +169,13 @@ fn mistakes_are_named_with_file_field_and_remedy() {
         (
             "priority: 100\nike",
             "priority: 0\nike",
-            "ks-0.yaml: priority: 0 is not from 1 to 100",
+            "ks-0.yaml: priority: 0 is not between 1 and 100",
         ),
-        ("name: ks-0\nd", "name: KS_0\nd", "name: `KS_0` is no name"),
+        (
+            "name: ks-0\nd",
+            "name: KS_0\nd",
+            "name: `KS_0` is not a valid name",
+        ),
         ("[\"172.20.0.2\"]", "[]", "ike.addresses: is empty"),
         (
             "  preSharedKeysFile: psk.yaml",
@@ -201,12 +205,12 @@ fn mistakes_are_named_with_file_field_and_remedy() {
         (
             "metrics:",
             "timing: { connectionLifetimeSeconds: 0 }\nmetrics:",
-            "timing.connectionLifetimeSeconds: 0 is not from 60 to 86400",
+            "timing.connectionLifetimeSeconds: 0 is not between 60 and 86400",
         ),
         (
             "admin:\n",
             "admin:\n  readers: [audit]\n",
-            "admin.readers: `audit` is no subject; write one such as `CN=*,OU=readers,O=getvpn`",
+            "admin.readers: `audit` is not a certificate subject; use a pattern such as `CN=*,OU=readers,O=getvpn`",
         ),
     ] {
         assert!(GOOD.contains(from), "{from}");

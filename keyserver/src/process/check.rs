@@ -51,7 +51,11 @@ fn tls_doubts(config: &Config) -> Result<Option<String>, ProcessError> {
     doubt("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (&config.cooperative.tls, &config.cooperative.own_address);
     let found = doubt("cooperative.tls", files, address)?;
-    Ok(found.map(|why| format!("cooperative.tls: other key servers will refuse this one: {why}")))
+    Ok(found.map(|why| {
+        format!(
+            "cooperative.tls: other key servers will reject this key server's certificate: {why}"
+        )
+    }))
 }
 
 /// Returns the paths of the key files, which other users must not be able to read.

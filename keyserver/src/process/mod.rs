@@ -60,10 +60,10 @@ pub enum ProcessError {
     #[error("{0}")]
     Environment(String),
     /// Raft stopped unexpectedly.
-    #[error("the consensus stopped: {0}")]
+    #[error("Raft stopped: {0}")]
     Stopped(String),
     /// The event loop task, which owns the key server state, exited.
-    #[error("the key server's main task ended: {0}")]
+    #[error("the key server's main task exited: {0}")]
     Runner(String),
 }
 
@@ -213,7 +213,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
         result = until_failure(failure, &consensus, shutdown) => result.map(|()| Stop::Signal),
         _ = diverged.changed() => Ok(Stop::Diverged),
         result = &mut running => Err(ProcessError::Runner(match result {
-            Ok(()) => "without a reason".to_owned(),
+            Ok(()) => "no error was reported".to_owned(),
             Err(error) => error.to_string(),
         })),
     };
@@ -261,11 +261,11 @@ async fn until_failure(
                     return Err(error.into());
                 }
                 if changed.is_err() {
-                    return Err(ProcessError::Stopped("the store's writer ended".to_owned()));
+                    return Err(ProcessError::Stopped("the storage writer thread exited".to_owned()));
                 }
             }
             changed = metrics.changed() => if changed.is_err() {
-                return Err(ProcessError::Stopped("its task ended".to_owned()));
+                return Err(ProcessError::Stopped("the Raft task exited".to_owned()));
             },
         }
     }

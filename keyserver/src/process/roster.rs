@@ -57,7 +57,7 @@ fn take(config: Config, running: &Config, roster: &watch::Sender<Roster>) {
     }
     if !config.differs_only_in_what_is_followed(running) {
         tracing::warn!(
-            "only changes of cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds take effect now; restart for the others"
+            "only changes of cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds take effect now; restart to apply the other changes"
         );
     }
 }

@@ -62,7 +62,7 @@ pub struct Settings {
 pub enum ConsensusError {
     /// The listen address is in use or is not local.
     #[error(
-        "cooperative.listen {address}: {cause}; another process uses it, or it is no address of this host"
+        "cooperative.listen {address}: {cause}; the address is in use or does not belong to this host"
     )]
     Listen {
         address: SocketAddr,

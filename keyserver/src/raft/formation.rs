@@ -40,7 +40,7 @@ impl<A: Application> MembershipManager<A> {
         .await;
         if let Some(incarnation) = self.links.join_requests.formed(runtime::clock::now()) {
             self.say(Some(format!(
-                "this data directory is empty, but a key server of incarnation {incarnation} spoke to it: waiting for its primary to take this key server in"
+                "this data directory is empty, but a key server of incarnation {incarnation} contacted this one: waiting for the primary to add this key server"
             )));
             return;
         }
@@ -74,9 +74,9 @@ impl<A: Application> MembershipManager<A> {
         let voters: BTreeMap<NodeId, KeyServerNode> = members.into_iter().collect();
         match self.links.raft.initialize(voters).await {
             Ok(()) => {
-                tracing::info!(%incarnation, key_servers = count, "formed the group of key servers");
+                tracing::info!(%incarnation, key_servers = count, "bootstrapped the Raft cluster");
             }
-            Err(error) => tracing::warn!(%error, "cannot form the group of key servers"),
+            Err(error) => tracing::warn!(%error, "cannot bootstrap the Raft cluster"),
         }
     }
 }
@@ -94,7 +94,7 @@ fn decide<'a>(
         match answer {
             Ok(hello) if hello.initialised || hello.incarnation.is_some() => {
                 return Decision::Wait(format!(
-                    "this data directory is empty, but {} belongs to a formed group: waiting for its primary to take this key server in",
+                    "this data directory is empty, but {} belongs to an existing cluster: waiting for the primary to add this key server",
                     member.name
                 ));
             }
@@ -103,7 +103,7 @@ fn decide<'a>(
                 member.name, hello.node.name, member.address
             )),
             Ok(hello) if hello.founder != founder => absent.push(format!(
-                "{} (its configuration names {} first, this one {founder})",
+                "{} (its configuration names {} first, but the local one names {founder})",
                 member.name, hello.founder
             )),
             Ok(hello) => present.push((hello.node_id, hello.node)),
@@ -112,12 +112,12 @@ fn decide<'a>(
     }
     if !absent.is_empty() {
         return Decision::Wait(format!(
-            "this data directory is empty, and whether the group was formed before is only known when all answer: waiting for {}",
+            "this data directory is empty, and all key servers must respond to rule out an existing cluster: waiting for {}",
             absent.join(", ")
         ));
     }
     if own != founder {
-        return Decision::Wait(format!("waiting for {founder} to form the group"));
+        return Decision::Wait(format!("waiting for {founder} to bootstrap the cluster"));
     }
     Decision::Form(present)
 }
@@ -169,7 +169,7 @@ mod tests {
         let formed = decision("ks-0", [empty(1, "ks-1"), empty(2, "ks-2")]);
         assert!(matches!(formed, Decision::Form(members) if members.len() == 2));
         let second = decision("ks-1", [empty(0, "ks-0"), empty(2, "ks-2")]);
-        assert_eq!(reason(second), "waiting for ks-0 to form the group");
+        assert_eq!(reason(second), "waiting for ks-0 to bootstrap the cluster");
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
                 ..hello
             });
             let why = reason(decision("ks-0", [silent(), belongs]));
-            assert!(why.contains("ks-2 belongs to a formed group"), "{why}");
+            assert!(why.contains("ks-2 belongs to an existing cluster"), "{why}");
         }
     }
 

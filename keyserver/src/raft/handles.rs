@@ -101,7 +101,7 @@ impl<A: Application> Links<A> {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RemovalError::NotPrimary),
             Err(_) => Err(RemovalError::Unfinished(
-                "no majority of the key servers confirmed it in time".to_owned(),
+                "timed out waiting for a majority of the key servers".to_owned(),
             )),
         }
     }

@@ -33,8 +33,7 @@ const MOST_OCTETS: usize = 2 * frame::LONGEST;
 const MOST_REQUESTS_PER_CONNECTION: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Error logged when a peer presents a client-only certificate, such as an administrator's.
-const FOR_CLIENTS: &str =
-    "its certificate is for clients alone; that of a key server is for servers too (serverAuth)";
+const FOR_CLIENTS: &str = "the peer's certificate is client-only; a key server's certificate needs the serverAuth extended key usage";
 
 /// A connection whose peer has authenticated as a key server of this group.
 struct Proven {
@@ -146,7 +145,7 @@ async fn handshake<A: Application>(
         }
         Ok(Ok(_)) => FOR_CLIENTS.to_owned(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "it did not authenticate in time".to_owned(),
+        Err(_) => "TLS handshake timed out".to_owned(),
     };
     refuse(&service, peer, &refused);
     None
@@ -191,7 +190,7 @@ async fn connection<A: Application>(
                         // response is not needed.
                         drop(answers.send(octets).await);
                     }
-                    Err(error) => tracing::warn!(%error, "cannot send an answer"),
+                    Err(error) => tracing::warn!(%error, "cannot encode a Raft response"),
                 }
             });
         }
@@ -279,7 +278,7 @@ mod tests {
         let ask = async { asked = Some(begun.elapsed()) };
         let ended = end(lifetime, SHORT, begun + certificate, &mut credentials, ask);
         let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
-        ended.expect("it ends");
+        ended.expect("the connection expires");
         (begun.elapsed(), asked)
     }
 
@@ -293,6 +292,9 @@ mod tests {
         assert!(asked.is_some_and(|asked| asked < ended), "{asked:?}");
         let (ended, asked) = course(LONG, SHORT, false).await;
         assert!(ended >= SHORT);
-        assert_eq!(asked, None, "only another certificate helps");
+        assert_eq!(
+            asked, None,
+            "certificate expiry must not trigger a renewal request"
+        );
     }
 }

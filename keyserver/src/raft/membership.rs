@@ -157,7 +157,7 @@ impl<A: Application> MembershipManager<A> {
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
                 Err(CallError::Refused(refusal @ (Refusal::Removed | Refusal::Incarnation(_)))) => {
-                    self.say(Some(format!("{address} says: {refusal}")));
+                    self.say(Some(format!("rejected by {address}: {refusal}")));
                     return;
                 }
                 Err(error) => silent.push(format!("{address} ({error})")),
@@ -222,7 +222,7 @@ impl<A: Application> MembershipManager<A> {
             Ok(None) => Err(RemovalError::Unknown(removal.name)),
             Err(Obstacle::Leads) => Err(RemovalError::Leads(removal.name)),
             Err(Obstacle::NoMajority) => Err(RemovalError::Unfinished(
-                "no majority of the key servers answers".to_owned(),
+                "no majority of the key servers is reachable".to_owned(),
             )),
             Ok(Some(step)) => {
                 removal.begun = true;
@@ -305,7 +305,7 @@ impl<A: Application> MembershipManager<A> {
         // The change can fail if leadership is lost. The next leader then plans again from the
         // current state.
         if let Err(error) = &result {
-            tracing::info!(%error, "a change of key servers failed; retrying");
+            tracing::info!(%error, "Raft membership change failed; retrying");
         }
         result.is_ok()
     }

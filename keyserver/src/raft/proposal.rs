@@ -55,7 +55,7 @@ impl<A: Application> Links<A> {
         let unknown = |why: &str| Err(ProposalRefusal::Unknown(why.to_owned()));
         let result = if self.raft.is_leader() {
             let written = tokio::time::timeout(left, self.write_if_accepted(command)).await;
-            written.unwrap_or_else(|_| unknown("no majority answered in time"))
+            written.unwrap_or_else(|_| unknown("timed out waiting for a majority"))
         } else {
             let (leader, node) = self
                 .leader()
@@ -67,7 +67,7 @@ impl<A: Application> Links<A> {
                 .await
             {
                 Ok(Answer::Propose(result)) => result,
-                Ok(_) => unknown("the primary's answer is of another kind"),
+                Ok(_) => unknown("unexpected response type from the primary"),
                 Err(CallError::Unreachable(_) | CallError::Refused(_)) => return None,
                 Err(error) => unknown(&error.to_string()),
             }

@@ -8,13 +8,15 @@ pub enum RemovalError {
     /// Only the leader can remove key servers.
     #[error("this key server is not the primary")]
     NotPrimary,
-    #[error("there is no key server {0:?} in the group; the status shows the names of all")]
+    #[error(
+        "there is no key server {0:?} in the group; see the status for the list of key servers"
+    )]
     Unknown(String),
     /// The leader cannot remove itself.
-    #[error("key server {0:?} leads; it hands leadership on before it is removed")]
+    #[error("key server {0:?} is the leader and must transfer leadership before it can be removed")]
     Leads(String),
     /// The remaining voters cannot currently commit the removal.
-    #[error("it is not done yet: {0}; ask again to go on with it")]
+    #[error("the removal is incomplete: {0}; repeat the request to resume it")]
     Unfinished(String),
 }
 

@@ -133,7 +133,10 @@ mod tests {
         }
         assert!(set.finds("wan-ks-3", &at("wan-ks-3")));
         assert!(set.finds("other", "192.0.2.7:9443"));
-        assert!(!set.finds("other", "192.0.2.8:9443"), "it may be down");
+        assert!(
+            !set.finds("other", "192.0.2.8:9443"),
+            "a configured peer must use its configured address"
+        );
         // Outside a StatefulSet, only explicitly listed key servers are allowed.
         let alone = roster("ks-0", "192.0.2.1:9443");
         assert!(!alone.admits("ks-1", "192.0.2.2:9443"));

@@ -163,9 +163,7 @@ impl<A: Application> Service<A> {
             Request::Append(request) => {
                 if self.contradicts_committed(&request) {
                     self.links.diverged.send_replace(true);
-                    return Err(stopped(
-                        "its log has diverged, and it is about to discard it",
-                    ));
+                    return Err(stopped("the Raft log has diverged and will be discarded"));
                 }
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {

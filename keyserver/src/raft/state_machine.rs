@@ -23,7 +23,7 @@ pub type Raft<A> = openraft::Raft<Types, StateMachine<A>>;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApplicationError {
     /// The task that owns the application state has exited.
-    #[error("the application has ended")]
+    #[error("the state machine task has exited")]
     Ended,
     /// A committed command could not be decoded. Skipping it would make this node's state diverge
     /// from its peers.

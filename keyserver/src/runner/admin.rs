@@ -57,7 +57,7 @@ impl RunnerHandle {
 fn stopping() -> ErrorBody {
     ErrorBody {
         code: ErrorCode::Internal,
-        message: "this key server is stopping; ask another one".to_owned(),
+        message: "this key server is stopping; retry on another key server".to_owned(),
         primary: None,
     }
 }

@@ -72,7 +72,11 @@ mod tests {
         let later = start + LONGEST;
         begins.begin(later - SWEEP / 2, MOST_REMEMBERED, ());
         begins.begin(later, MOST_REMEMBERED, ());
-        assert_eq!(begins.begun.len(), MOST_REMEMBERED, "not yet again");
+        assert_eq!(
+            begins.begun.len(),
+            MOST_REMEMBERED,
+            "no second sweep within the interval"
+        );
         begins.begin(later + SWEEP, MOST_REMEMBERED, ());
         assert_eq!(begins.begun.len(), 1);
     }

@@ -415,6 +415,10 @@ mod tests {
         let mut queue: std::collections::VecDeque<usize> = (1..100).collect();
         let taken: Vec<usize> = burst(0, || queue.pop_front()).collect();
         assert_eq!(taken, (0..BURST).collect::<Vec<_>>());
-        assert_eq!(queue.front(), Some(&BURST), "the next burst goes on here");
+        assert_eq!(
+            queue.front(),
+            Some(&BURST),
+            "items beyond the limit stay queued"
+        );
     }
 }

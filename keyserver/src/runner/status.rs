@@ -153,7 +153,7 @@ fn refused_peers(
     let unnamed = unnamed.map(|node| RefusedPeer {
         name: node.name.clone(),
         address: node.raft_address.clone(),
-        reason: "it takes part, and the configuration names no such key server; have the primary remove it, or name it".to_owned(),
+        reason: "it is a Raft member, but the configuration names no such key server; remove it from the cluster or add it to the configuration".to_owned(),
     });
     refused.chain(unnamed).collect()
 }
@@ -165,7 +165,7 @@ fn why_refused(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
         return "the configuration names no such key server".to_owned();
     };
     let mut why = format!(
-        "its data directory is of another group of key servers, or of a restored backup (incarnation {incarnation})"
+        "its data directory comes from another group of key servers or from a restored backup (incarnation {incarnation})"
     );
     for (group, ours) in own {
         if let Some(theirs) = foreign_peer

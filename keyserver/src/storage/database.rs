@@ -251,7 +251,7 @@ impl StoreFile {
         if entry.log_id.index() == index {
             Ok(entry)
         } else {
-            Err(self.corrupt(format!("log entry {index} says it is another")))
+            Err(self.corrupt(format!("log entry {index} contains a different index")))
         }
     }
 
@@ -271,7 +271,7 @@ impl StoreFile {
             .map_err(|_| {
                 let key = std::str::from_utf8(key).map_or_else(|_| hex::encode(key), str::to_owned);
                 self.corrupt(format!(
-                    "record {key} of table {table} does not authenticate"
+                    "record {key} of table {table} failed authentication"
                 ))
             })
     }

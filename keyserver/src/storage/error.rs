@@ -23,13 +23,13 @@ pub enum StorageError {
         holder: String,
     },
     /// The file is not a key server's store.
-    #[error("{}: {what}; it is no key server store, and nothing was changed in it; move it away or correct dataDirectory", path.display())]
+    #[error("{}: {what}; the file is not a key server store and was left unchanged; move it away or correct dataDirectory", path.display())]
     Foreign {
         path: PathBuf,
         /// Description of the check that the file failed.
         what: String,
     },
-    #[error("{}: written in format {found}, this program knows formats up to {known}; start the newer program, or restore a backup", path.display())]
+    #[error("{}: written in format {found}, but this version supports formats up to {known}; run a newer version or restore a backup", path.display())]
     NewerFormat {
         path: PathBuf,
         /// Format version found in the file.
@@ -37,7 +37,7 @@ pub enum StorageError {
         /// Newest format version that this binary supports.
         known: u32,
     },
-    #[error("{}: sealed under key {sealed_under}, but sealingKeyFile holds key {given}; give the key this store was made with", path.display())]
+    #[error("{}: sealed under key {sealed_under}, but sealingKeyFile holds key {given}; configure the key that this store was created with", path.display())]
     WrongSealingKey {
         path: PathBuf,
         /// ID of the key that the store is encrypted with.
@@ -46,7 +46,7 @@ pub enum StorageError {
         given: String,
     },
     /// The store belongs to a different Raft cluster.
-    #[error("{}: belongs to incarnation {stored}, the other key servers are of incarnation {offered}; it is not mixed: use the right dataDirectory, or an empty one to join again", path.display())]
+    #[error("{}: belongs to incarnation {stored}, but the other key servers belong to incarnation {offered}; use the correct dataDirectory, or an empty one to join again", path.display())]
     ForeignIncarnation {
         path: PathBuf,
         /// Cluster ID stored in the file.
@@ -54,7 +54,7 @@ pub enum StorageError {
         offered: Incarnation,
     },
     /// The stored data is corrupt.
-    #[error("{}: damaged: {what}; the process stops rather than trust it. Let this key server join again with an empty dataDirectory; the others hold the state", path.display())]
+    #[error("{}: damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers", path.display())]
     Corrupt {
         path: PathBuf,
         /// Description of the failed integrity check.
@@ -67,7 +67,7 @@ pub enum StorageError {
         cause: String,
     },
     /// The device failed to read or to make data durable.
-    #[error("{}: input/output error while {action}: {cause}; the process stops because nothing proves what reached the disk", path.display())]
+    #[error("{}: input/output error while {action}: {cause}; exiting because the state on disk is unknown", path.display())]
     Disk {
         path: PathBuf,
         /// The operation that failed.
@@ -84,7 +84,7 @@ pub enum StorageError {
         /// The I/O error message.
         cause: String,
     },
-    #[error("sealingKeyFile {}: {what}; it must hold exactly 64 hexadecimal digits (32 random octets), made for example with `openssl rand -hex 32`", path.display())]
+    #[error("sealingKeyFile {}: {what}; it must hold exactly 64 hexadecimal digits (32 random bytes), generated for example with `openssl rand -hex 32`", path.display())]
     SealingKey { path: PathBuf, what: String },
 }
 

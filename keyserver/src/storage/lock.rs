@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_second_holder_is_refused_and_told_the_first() {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let first = DirectoryLock::take(directory.path()).expect("nobody holds it");
+        let first = DirectoryLock::take(directory.path()).expect("the lock is free");
         let error = DirectoryLock::take(directory.path()).expect_err("held");
         assert!(matches!(error, StorageError::Locked { .. }));
         assert!(error.to_string().contains(&std::process::id().to_string()));

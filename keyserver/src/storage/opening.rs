@@ -96,7 +96,7 @@ pub(super) fn read_header(
         };
         let plain = table.get(PLAIN)?.ok_or_else(headless)?;
         let header = Header::parse(plain.value()).map_err(|error| match error {
-            HeaderError::Foreign => foreign(path, "the header has another signature"),
+            HeaderError::Foreign => foreign(path, "the header has the wrong magic number"),
             HeaderError::Newer(found) => StorageError::NewerFormat {
                 path: path.to_owned(),
                 found,

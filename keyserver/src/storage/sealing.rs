@@ -32,7 +32,7 @@ pub struct SealingKey {
 /// An authentication failure of a record that is corrupt, was swapped, or was sealed under another
 /// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the record does not authenticate")]
+#[error("the record failed authentication")]
 pub struct OpenError;
 
 impl SealingKey {
@@ -53,11 +53,11 @@ impl SealingKey {
         let text = runtime::text::read(path).map_err(|error| refuse(error.to_string()))?;
         let digits = text.trim();
         if digits.len() != 64 {
-            return Err(refuse(format!("it has {} characters", digits.len())));
+            return Err(refuse(format!("the file has {} characters", digits.len())));
         }
         let mut octets = [0; 32];
         hex::decode_to_slice(digits, &mut octets)
-            .map_err(|_| refuse("it holds something else than hexadecimal digits".to_owned()))?;
+            .map_err(|_| refuse("the file contains non-hexadecimal characters".to_owned()))?;
         if octets == [0; 32] {
             return Err(refuse("all digits are zero".to_owned()));
         }
@@ -115,7 +115,7 @@ impl SealingKey {
 
     fn cipher(&self, salt: &[u8; SALT]) -> Aes256Gcm {
         let tag = self.hmac(&[DATA_KEY_LABEL, salt]);
-        Aes256Gcm::new_from_slice(tag.as_ref()).expect("HMAC-SHA-256 gives 32 octets")
+        Aes256Gcm::new_from_slice(tag.as_ref()).expect("HMAC-SHA-256 gives 32 bytes")
     }
 
     fn hmac(&self, parts: &[&[u8]]) -> hmac::Tag {

@@ -375,7 +375,7 @@ impl Store {
             Err(_) => Err(StorageError::Disk {
                 path: self.shared.file.path().to_owned(),
                 action: "writing",
-                cause: "the writer has ended".to_owned(),
+                cause: "the writer thread has exited".to_owned(),
             }),
         }
     }

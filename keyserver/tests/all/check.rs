@@ -62,18 +62,22 @@ fn certificates_that_members_would_refuse_are_found_before_one_asks() {
 
     let said = check(&path, &[&good, &middle_pem], &own, &root_pem);
     assert!(
-        said.contains("are usable") && !said.contains("refuse"),
+        said.contains("are usable") && !said.contains("reject"),
         "{said}"
     );
     assert!(
-        said.contains("ike.key: everybody on this machine may read"),
+        said.contains("ike.key: this key file is world-readable"),
         "{said}"
     );
     let said = check(&path, &[&good], &own, &root_pem);
     assert!(said.contains("warning: members that trust only"), "{said}");
     let other = issue(params("ks.example"));
     for (chain, key, words) in [
-        (vec![&good, &middle_pem], &key(), "the key is not that of"),
+        (
+            vec![&good, &middle_pem],
+            &key(),
+            "the private key does not match",
+        ),
         (vec![&middle_pem, &good], &own, "wrong order"),
         (
             vec![&issue(over), &middle_pem],
@@ -91,7 +95,7 @@ fn certificates_that_members_would_refuse_are_found_before_one_asks() {
         assert!(said.contains("ike.pem"), "{said}");
     }
     let said = check(&path, &[&root_pem], root.key(), &root_pem);
-    assert!(said.contains("that of the authority `CN=root`"), "{said}");
+    assert!(said.contains("`CN=root` is a CA certificate"), "{said}");
 
     // With pre-shared keys configured, a name mismatch in the certificate is only a warning.
     let both = by_key.replace("psk.yaml", &format!("psk.yaml, {files}"));

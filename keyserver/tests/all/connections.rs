@@ -129,8 +129,8 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     let last = || heard.borrow().map(|heard| heard.at);
     let ended = timer.await.expect("no panic");
     let silent = || last().is_some_and(|at| runtime::clock::now() >= at + 6 * heartbeat);
-    until("nobody speaks with it any more", || silent().then_some(())).await;
-    let last_word = last().expect("it was heard before");
+    until("ks-2 stops receiving heartbeats", || silent().then_some(())).await;
+    let last_word = last().expect("ks-2 received a heartbeat earlier");
     // Certificate validity has a resolution of one second, so a connection can still be established
     // during the last second.
     assert!(
@@ -138,13 +138,19 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
         "{:?}",
         last_word - ended
     );
-    assert!(last_word + life / 3 >= end, "it was spoken with until then");
+    assert!(
+        last_word + life / 3 >= end,
+        "heartbeats stopped before the certificate expired"
+    );
 
     let files = cluster.issue("ks-2");
     let (server, client) = &cluster.node(2).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
-    until("it is spoken with again", || (!silent()).then_some(())).await;
+    until("ks-2 receives heartbeats again", || {
+        (!silent()).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +184,11 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
         (cluster.primary().await, term(&cluster, primary)),
         (primary, before)
     );
-    assert_eq!(cluster.node(primary).renewed.get(), 0, "none could be made");
+    assert_eq!(
+        cluster.node(primary).renewed.get(),
+        0,
+        "no connection can be renewed with untrusted credentials"
+    );
 
     // Once the peers trust the new CA too, every connection is replaced.
     for index in 0..3 {
@@ -187,7 +197,10 @@ async fn credentials_that_the_others_do_not_trust_yet_interrupt_nothing() {
         client.send_replace(client_tls(&files));
     }
     let renewed = |index: usize| cluster.node(index).renewed.get() > 0;
-    until("all are replaced", || (0..3).all(renewed).then_some(())).await;
+    until("all key servers have renewed connections", || {
+        (0..3).all(renewed).then_some(())
+    })
+    .await;
     cluster.propose(primary, "after").await;
 }
 
@@ -209,8 +222,8 @@ async fn a_host_that_holds_every_connection_makes_room_for_a_key_server_elsewher
     let closed = held.iter_mut().map(|stream| Box::pin(stream.read_u8()));
     let (closed, ..) = tokio::time::timeout(PATIENCE, select_all(closed))
         .await
-        .expect("one is closed");
-    closed.expect_err("nothing is said");
+        .expect("the excess connection is closed");
+    closed.expect_err("the server sends no data");
 
     let home = tempfile::tempdir().expect("a directory");
     let store = open(home.path()).expect("a store");

@@ -79,7 +79,7 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
     );
     let checked = keyserver::process::check(&servers.configuration(0)).expect("usable");
     assert!(
-        checked.contains("of 8.0 MiB are free; make room"),
+        checked.contains("of 8.0 MiB are free; free up space"),
         "{checked}"
     );
 
@@ -91,7 +91,7 @@ async fn a_full_disk_ends_the_key_server_with_its_name_and_nothing_is_lost() {
         let changed = client.rekey("voice", &RekeyRequest::default()).await;
         assert!(
             runtime::clock::now() < deadline,
-            "it does not say so: {changed:?} {}",
+            "the full disk was not logged: {changed:?} {}",
             servers.log(0)
         );
         if changed.is_err() {

@@ -77,7 +77,7 @@ async fn key_servers_that_nobody_configured_are_refused_and_shown_until_they_are
     cluster.configured = 3;
     cluster.restart(1).await;
     cluster.restart(2).await;
-    until("both are refused and shown", || {
+    until("both key servers are reported as rejected", || {
         let foreign_peers = cluster.node(0).consensus.links.foreign_peers.clone();
         let shown = foreign_peers.recent(runtime::clock::now());
         let unnamed = shown.iter().filter(|it| it.incarnation.is_none());
@@ -96,7 +96,11 @@ async fn key_servers_that_nobody_configured_are_refused_and_shown_until_they_are
     voting(&cluster, 0, ["ks-0", "ks-1", "ks-2", "ks-3", "ks-4"]).await;
     fill(&cluster, 4, 3..6).await;
     cluster.converged(&commands(0..6)).await;
-    assert_eq!(cluster.primary().await, 0, "nobody pre-empts");
+    assert_eq!(
+        cluster.primary().await,
+        0,
+        "new key servers must not preempt the primary"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +134,7 @@ async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_s
     }
     std::fs::remove_dir_all(cluster.directory(0)).expect("volume lost");
     cluster.restart(0).await;
-    until("it says for whom it waits", || {
+    until("ks-0 reports the unreachable peers", || {
         let why = cluster.node(0).waits_for();
         (why.contains("data directory is empty")
             && why.contains("ks-1 (")
@@ -149,9 +153,10 @@ async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_s
     drop(store);
     // A single surviving member has no quorum. The cluster recovers once the second member is back.
     cluster.restart(1).await;
-    until("it knows of the formed group", || {
+    until("ks-0 detects the existing cluster", || {
         let why = cluster.node(0).waits_for();
-        (why.contains("belongs to a formed group") || why.contains("spoke to it")).then_some(())
+        (why.contains("belongs to an existing cluster") || why.contains("contacted this one"))
+            .then_some(())
     })
     .await;
     cluster.restart(2).await;
@@ -182,7 +187,7 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     remove(&cluster, "ks-2").await;
     voting(&cluster, 0, ["ks-0", "ks-1", "ks-3"]).await;
     let before = (term(&cluster, 0), cluster.primary().await);
-    until("the removed one knows that it was removed", || {
+    until("ks-2 reports that it was removed", || {
         cluster
             .node(2)
             .waits_for()
@@ -192,13 +197,16 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     .await;
     cluster.kill(2).await;
     cluster.restart(2).await;
-    until("it knows so after a restart with its old volume", || {
-        cluster
-            .node(2)
-            .waits_for()
-            .contains("was removed from the group")
-            .then_some(())
-    })
+    until(
+        "ks-2 reports its removal after a restart with its old volume",
+        || {
+            cluster
+                .node(2)
+                .waits_for()
+                .contains("was removed from the group")
+                .then_some(())
+        },
+    )
     .await;
     // The removed key server stays out even though the configuration still lists it.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -218,7 +226,7 @@ async fn a_removed_key_server_is_not_taken_in_again_with_its_old_volume_and_dist
     std::fs::remove_dir_all(cluster.directory(2)).expect("emptied");
     cluster.restart(2).await;
     fill(&cluster, next, 3..5).await;
-    until("it holds everything", || {
+    until("ks-2 has applied all commands", || {
         (cluster.node(2).journal.commands() == commands(0..5)).then_some(())
     })
     .await;

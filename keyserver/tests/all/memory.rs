@@ -37,7 +37,7 @@ async fn of_a_traffic_key_that_was_replaced_no_copy_is_left_in_any_key_server() 
     };
     client.rekey("voice", &replace).await.expect("committed");
     for index in 0..3 {
-        let what = format!("key server {index} has forgotten them, within {PATIENCE:?}");
+        let what = format!("key server {index} has erased the old keys, within {PATIENCE:?}");
         until(&what, || (copies(index) == 0).then_some(())).await;
     }
 }

@@ -75,16 +75,16 @@ async fn a_replica_that_waits_for_the_others_rests() {
     let client = servers.client(&[0]);
     let deadline = runtime::clock::now() + PATIENCE;
     while client.status().await.is_err() {
-        assert!(runtime::clock::now() < deadline, "it does not answer");
+        assert!(
+            runtime::clock::now() < deadline,
+            "the admin API does not respond"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let (before, window) = (servers.processor_time(0), Duration::from_secs(2));
     tokio::time::sleep(window).await;
     let used = servers.processor_time(0).saturating_sub(before);
-    assert!(
-        used < window / 2,
-        "{used:?} of processor time in {window:?}"
-    );
+    assert!(used < window / 2, "{used:?} of CPU time in {window:?}");
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn a_primary_that_ends_in_order_leaves_no_gap() {
             let status = servers.end(0, Signal::SIGTERM);
             (servers, status)
         });
-        shows(&client, "another one leads", |status| {
+        shows(&client, "another key server is primary", |status| {
             let primary = status.primary.as_deref();
             primary.is_some_and(|primary| primary != "ks-0")
         })
@@ -150,7 +150,7 @@ async fn a_primary_asked_to_remove_itself_hands_over_goes_and_stays_out() {
     let term = status.term;
     servers.end(0, Signal::SIGTERM);
     servers.start(0);
-    until("the removed one says why it is not ready", || {
+    until("the removed key server reports why it is not ready", || {
         servers
             .try_get(0, "/readyz")?
             .contains("was removed from the group; delete it, or empty its dataDirectory")
@@ -191,7 +191,10 @@ async fn a_running_key_server_follows_its_configuration_and_survives_a_bad_one()
     // The new replica can become ready before it receives the log entry that adds it to the
     // membership.
     let client = servers.client(&[1]);
-    let status = shows(&client, "two", |status| status.peers.len() == 2).await;
+    let status = shows(&client, "the cluster has two key servers", |status| {
+        status.peers.len() == 2
+    })
+    .await;
     assert_eq!(status.primary.as_deref(), Some("ks-0"));
 }
 
@@ -226,7 +229,10 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     for consensus in [false, true] {
         let deadline = runtime::clock::now() + PATIENCE;
         while servers.shown_certificate(0, consensus).await != new {
-            assert!(runtime::clock::now() < deadline, "still the old one");
+            assert!(
+                runtime::clock::now() < deadline,
+                "the old certificate is still served"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -238,13 +244,15 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     // Replace the file atomically so that the key server never reads a partial file.
     let next = path.with_extension("next");
     std::fs::write(&next, text).expect("written");
-    std::fs::rename(&next, &path).expect("in its place");
+    std::fs::rename(&next, &path).expect("renamed");
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
         let mut member = Member::new().await;
         member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike(0));
         let answered = |member: &Member| member.failure.is_some() || member.registrations == 1;
-        member.until("it is answered", answered).await;
+        member
+            .until("the registration succeeds or fails", answered)
+            .await;
         if member.failure.is_some() {
             break;
         }

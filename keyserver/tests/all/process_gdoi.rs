@@ -80,7 +80,9 @@ impl Router {
             let now = runtime::clock::now();
             match receiver.handle(now, &octets).expect("a rekey") {
                 Received::Accepted(accepted) => {
-                    let acknowledgement = accepted.acknowledgement.expect("wanted");
+                    let acknowledgement = accepted
+                        .acknowledgement
+                        .expect("the rekey requests an acknowledgement");
                     let sent = self.socket.send_to(&acknowledgement, remote);
                     sent.await.expect("sent");
                     return accepted.keys.teks.iter().map(|key| key.spi).collect();

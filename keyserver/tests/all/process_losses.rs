@@ -75,7 +75,7 @@ async fn a_key_server_that_falls_silent_or_dies_is_marked_down_within_five_misse
     let dead = runtime::clock::now().duration_since(began);
     println!("marked down after {silent:?} of silence, {dead:?} after its death");
     assert!(silent <= longest && dead <= longest, "{silent:?} {dead:?}");
-    until(&client, "ks-1", "is not meant", answers).await;
+    until(&client, "ks-1", "stays reachable", answers).await;
 }
 
 // GET VPN row 68
@@ -103,10 +103,10 @@ async fn a_frozen_primary_is_asked_before_another_one_is_elected() {
     let place = |words: &str| {
         let mut lines = log.iter().enumerate();
         let found = lines.find(|(_, line)| line.contains(words));
-        found.unwrap_or_else(|| panic!("nobody said: {words}"))
+        found.unwrap_or_else(|| panic!("no log line contains: {words}"))
     };
-    let (asked, question) = place("nothing heard from the primary: asking it");
-    let (elected, election) = place("the primary is silent: election");
+    let (asked, question) = place("no heartbeat from the primary; probing it");
+    let (elected, election) = place("the primary is not responding; starting an election");
     let (leads, _) = place("to=primary of term");
     println!("{question}\n{election}");
     assert!(asked < elected && elected < leads);
@@ -163,10 +163,7 @@ async fn with_a_voter_and_the_learner_of_four_lost_everybody_registers_again_in_
     client.put_group(&quick()).await.expect("accepted");
     keyed(&client, "voice").await;
     let voters = |peers: &[PeerStatus]| peers.iter().filter(|peer| peer.voter).count();
-    until(&client, "ks-0", "leads three that vote", |peer| {
-        peer.primary
-    })
-    .await;
+    until(&client, "ks-0", "is primary", |peer| peer.primary).await;
     let deadline = runtime::clock::now() + PATIENCE;
     let status = loop {
         let status = client.status().await.expect("status");
@@ -247,7 +244,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     let addresses = vec![servers.admin(0).to_string()];
     let stranger = Client::new(addresses, Arc::new(tls)).with_timeout(Duration::from_secs(5));
     match stranger.rotate_signing_key("voice", &request).await {
-        Ok(_) => panic!("a stranger replaced the signing key"),
+        Ok(_) => panic!("an untrusted client replaced the signing key"),
         // The TLS handshake fails, so the client gets no HTTP error response.
         Err(error) => assert!(!matches!(error, ClientError::Refused { .. }), "{error}"),
     }
@@ -261,7 +258,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     client
         .rotate_signing_key("voice", &request)
         .await
-        .expect("the others are enough");
+        .expect("two key servers are a quorum");
     until(&client, "ks-2", "is reported as away and behind", |peer| {
         peer.reachable == Some(false) && peer.lag > Some(0)
     })
@@ -279,7 +276,7 @@ async fn a_new_signing_key_is_refused_to_strangers_and_reaches_a_key_server_that
     while fingerprint(&late).await.as_ref() != Some(&new) {
         assert!(
             runtime::clock::now() < deadline + PATIENCE,
-            "it has another key"
+            "ks-2 did not receive the new signing key"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

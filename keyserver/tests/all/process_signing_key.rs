@@ -87,7 +87,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
         let client = servers.client(&[index]);
         let words = format!("it signs rekeys of `voice` with {theirs}, this one with {ours}");
         // The peer may send its first hello before it has loaded its signing keys, so poll.
-        let status = shows(&client, "it is refused with both keys", |status| {
+        let status = shows(&client, "the rejection names both signing keys", |status| {
             let mut refused = status.refused_peers.iter();
             refused.any(|refused| refused.reason.contains(&words))
         })
@@ -97,7 +97,7 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
         };
         assert_eq!(refused.name, "ks-2");
         servers
-            .logged(index, "refused a key server of another incarnation")
+            .logged(index, "rejected a key server of another incarnation")
             .await;
     }
     // The cluster keeps working without the rejected key server.
@@ -105,11 +105,13 @@ async fn a_key_server_with_another_signing_key_is_not_admitted_and_the_others_na
     client
         .rekey("voice", &RekeyRequest::default())
         .await
-        .expect("the two are enough");
-    let what = "it leads, and does not count on the other";
+        .expect("two key servers are a quorum");
+    let what = "ks-0 is primary and reports ks-2 as unreachable";
     shows(&servers.client(&[0]), what, |status| {
         let mut peers = status.peers.iter();
-        let other = peers.find(|peer| peer.name == "ks-2").expect("its place");
+        let other = peers
+            .find(|peer| peer.name == "ks-2")
+            .expect("ks-2 is still listed");
         status.primary.as_deref() == Some("ks-0") && other.reachable == Some(false)
     })
     .await;
@@ -147,7 +149,7 @@ async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whol
         tokio::time::sleep(Duration::from_millis(round * 8)).await;
         servers.end(primary, Signal::SIGKILL);
         let told = rotation.await.expect("no panic");
-        println!("round {round}: the administrator was told {told:?}");
+        println!("round {round}: the rotation returned {told:?}");
         servers.start(primary);
         servers.ready(primary).await;
         // Wait for a confirmed primary. A new leader accepts no changes until it has applied its
@@ -155,7 +157,10 @@ async fn an_import_cut_off_and_a_rotation_whose_primary_is_killed_leave_one_whol
         servers.primary(&[0, 1, 2]).await;
         let key = the_one_key(&servers).await;
         if let Ok(new) = told {
-            assert_eq!(key, new.fingerprint, "what was confirmed holds");
+            assert_eq!(
+                key, new.fingerprint,
+                "an acknowledged rotation must survive"
+            );
         } else if round == 0 {
             println!("the old key stays: {}", key == old);
         }

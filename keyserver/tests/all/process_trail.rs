@@ -16,7 +16,7 @@ fn line<'a>(log: &'a str, path: &str) -> &'a str {
     let mut lines = log.lines().rev();
     lines
         .find(|line| line.contains("code=\"admin_request\"") && line.contains(&request))
-        .unwrap_or_else(|| panic!("nothing about {path}:\n{log}"))
+        .unwrap_or_else(|| panic!("no audit log line for {path}:\n{log}"))
 }
 
 fn evict(member: &str) -> EvictRequest {
@@ -70,7 +70,10 @@ async fn the_log_says_who_asked_for_what_and_what_became_of_it() {
         }
     }
     assert!(!log.contains("correct horse"));
-    assert!(!log.contains("/members\""), "reading leaves no line");
+    assert!(
+        !log.contains("/members\""),
+        "read requests must not be audited"
+    );
     let rekeyed = log
         .lines()
         .find(|line| line.contains("reason=\"Eviction\""));

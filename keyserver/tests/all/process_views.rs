@@ -102,17 +102,17 @@ async fn of_equal_priorities_the_highest_address_leads_after_a_cold_start() {
 async fn the_primary_shows_a_paused_key_server_as_gone_and_later_as_there() {
     let servers = Processes::prepare(3).all_ready().await;
     let primary = servers.client(&[0]);
-    until("all are reached", async || {
+    until("ks-2 is reachable", async || {
         (reached(&primary, "ks-2").await == Some(true)).then_some(())
     })
     .await;
     servers.signal(2, Signal::SIGSTOP);
-    until("the paused one is missed", async || {
+    until("ks-2 is unreachable", async || {
         (reached(&primary, "ks-2").await == Some(false)).then_some(())
     })
     .await;
     servers.signal(2, Signal::SIGCONT);
-    until("it is there again", async || {
+    until("ks-2 is reachable again", async || {
         (reached(&primary, "ks-2").await == Some(true)).then_some(())
     })
     .await;
@@ -137,7 +137,10 @@ async fn messages_to_and_from_each_key_server_are_counted() {
     // respond on them.
     for (index, other) in [(0, "ks-1"), (0, "ks-2"), (1, "ks-0"), (2, "ks-0")] {
         let client = servers.client(&[index]);
-        let first = until("it is known", async || exchanged(&client, other).await).await;
+        let first = until("the peer is listed", async || {
+            exchanged(&client, other).await
+        })
+        .await;
         until("all four counters grow", async || {
             let now = exchanged(&client, other).await?;
             let grown = now.iter().zip(&first).all(|(now, first)| now > first);
@@ -149,7 +152,7 @@ async fn messages_to_and_from_each_key_server_are_counted() {
         "getvpn_keyserver_peer_messages_total{peer=\"ks-2\",direction=\"sent\"} ",
         "getvpn_keyserver_peer_octets_total{peer=\"ks-2\",direction=\"received\"} ",
     ];
-    until("they are published", async || {
+    until("the peer metrics are exported", async || {
         let text = servers.get(0, "/metrics");
         let all = published.iter().all(|line| text.contains(line));
         all.then_some(())
@@ -248,7 +251,7 @@ async fn both_duties_of_a_key_server_are_counted_and_timed() {
         "getvpn_rekey_total{result=\"silent_members\"} 1",
         "getvpn_rekey_acknowledgement_seconds_count 2",
     ];
-    let text = until("all figures", async || {
+    let text = until("all metrics are exported", async || {
         let text = servers.get(0, "/metrics");
         let all = lines.iter().all(|line| text.contains(line));
         all.then_some(text)

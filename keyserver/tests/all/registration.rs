@@ -70,7 +70,7 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .await;
     assert_eq!(
         member.registrations, 1,
-        "nobody registers again because of a fail-over"
+        "a failover must not cause re-registration"
     );
 
     // ks-1 rejects registrations until it learns of the new primary.
@@ -120,7 +120,7 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         assert_eq!(
             member.rekeyed_from,
             Some(*server),
-            "from where it registered"
+            "the rekey must come from the address used for registration"
         );
     }
     let asked = runtime::clock::now();
@@ -173,7 +173,7 @@ async fn a_member_that_ended_without_a_word_leaves_the_list_when_somebody_says_s
     };
     for nobody in ["ffffffffffffffff", "m-1.member.getvpn"] {
         let answer = client.departed("voice", &gone(nobody)).await;
-        answer.expect("passed over");
+        answer.expect("unknown IDs are ignored");
     }
     assert_eq!(client.members("voice").await.expect("members"), rows);
     let request = gone(&rows[0].registration_id);

@@ -45,7 +45,7 @@ async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
 
     let mut cluster = Cluster::start(3).await;
     let first = cluster.primary().await;
-    assert_eq!(first, 0, "the highest priority leads at first formation");
+    assert_eq!(first, 0, "the highest priority leads after bootstrap");
     let replica = (first + 1) % 3;
     fill(&cluster, replica, 0..20).await;
     cluster.converged(&commands(0..20)).await;
@@ -79,7 +79,7 @@ async fn a_lost_volume_comes_back_as_a_new_node_in_the_place_of_the_old_one() {
     let new = cluster.node(2).consensus.links.store.node_id();
     assert_ne!(new, lost);
     cluster.converged(&commands(0..12)).await;
-    until("the new node votes and the old one is forgotten", || {
+    until("the new node votes and the old node is removed", || {
         let voters: Vec<u64> = cluster.node(0).consensus.links.raft.voter_ids().collect();
         (voters.len() == 3 && voters.contains(&new) && !voters.contains(&lost)).then_some(())
     })
@@ -138,7 +138,7 @@ async fn without_a_majority_nobody_is_primary_and_nothing_is_proposed() {
     for index in (0..3).filter(|index| *index != primary) {
         cluster.kill(index).await;
     }
-    until("the lone key server knows that it does not lead", || {
+    until("the remaining key server steps down", || {
         let role = cluster.node(primary).consensus.links.role.borrow().clone();
         (role == Role::Replica { primary: None }).then_some(())
     })
@@ -258,7 +258,7 @@ async fn a_node_of_another_incarnation_is_refused() {
             Err(error @ (CallError::Unreachable(_) | CallError::Closed(_))) => {
                 assert!(runtime::clock::now() < deadline, "{error}");
             }
-            answer => break answer.expect_err("another formation"),
+            answer => break answer.expect_err("the node belongs to another cluster"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
@@ -297,10 +297,10 @@ async fn a_client_of_another_authority_gets_no_answer() {
         let error = peers
             .hello(&cluster.addresses[1].to_string(), Duration::from_secs(2))
             .await
-            .expect_err("not of our authority");
+            .expect_err("the certificate is from another CA");
         assert!(
             !matches!(error, CallError::Refused(_)),
-            "it got as far as an answer: {error}"
+            "the request reached the Raft service: {error}"
         );
     }
     until("each attempt is counted", || {
@@ -322,10 +322,10 @@ async fn an_administrator_is_no_key_server_though_the_same_authority_vouches_for
     let error = peers
         .hello(&cluster.addresses[0].to_string(), Duration::from_secs(2))
         .await
-        .expect_err("it is no key server");
+        .expect_err("the certificate is client-only");
     assert!(
         !matches!(error, CallError::Refused(_)),
-        "it got as far as an answer: {error}"
+        "the request reached the Raft service: {error}"
     );
     until("the attempt is counted", || {
         (cluster.node(0).refused.get() > 0).then_some(())

@@ -68,7 +68,10 @@ async fn a_restart_finds_exactly_what_was_acknowledged() {
         .map(|index| entry(3, index, &format!("command {index}")))
         .collect();
     assert_eq!(entries, expected);
-    let (meta, data) = store.snapshot().expect("readable").expect("there is one");
+    let (meta, data) = store
+        .snapshot()
+        .expect("readable")
+        .expect("a snapshot exists");
     assert_eq!(meta.last_log_id, Some(log_id(3, 5)));
     assert_eq!(data.as_slice(), b"the state");
 }
@@ -85,7 +88,10 @@ async fn an_older_snapshot_does_not_take_the_place_of_a_newer_one() {
         };
         let data = SnapshotOctets::new(b"another state".to_vec());
         store.save_snapshot(&meta, data).await.expect("no error");
-        let (stored, _) = store.snapshot().expect("readable").expect("there is one");
+        let (stored, _) = store
+            .snapshot()
+            .expect("readable")
+            .expect("a snapshot exists");
         assert_eq!(stored.last_log_id, Some(log_id(3, 9)));
     }
 }

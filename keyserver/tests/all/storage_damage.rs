@@ -30,7 +30,7 @@ async fn a_flipped_bit_is_noticed_or_harmless() {
         .expect("not empty");
     let failed = |octet: usize, what: String| -> ! {
         let _ = std::panic::take_hook();
-        panic!("octet {octet}: {what}")
+        panic!("byte {octet}: {what}")
     };
     for step in 0..1000 {
         let octet = (step * 7919) % used;
@@ -39,7 +39,7 @@ async fn a_flipped_bit_is_noticed_or_harmless() {
         fs::write(&file, &damaged).expect("written");
         match open(directory.path()) {
             Err(StorageError::Locked { .. } | StorageError::Environment { .. }) => {
-                failed(octet, "another error than expected".to_owned());
+                failed(octet, "unexpected error kind".to_owned());
             }
             Err(_) => noticed += 1,
             Ok(mut store) => {

@@ -72,6 +72,6 @@ fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
         store
             .blocking_append([entry(1, acknowledged, &large)])
             .await
-            .expect("goes on");
+            .expect("appends succeed again");
     });
 }

@@ -49,7 +49,7 @@ async fn after_each_loss_the_highest_priority_of_the_others_leads_and_the_lost_o
         cluster.kill(lost).await;
         leads(&cluster, next).await;
         cluster.restart(lost).await;
-        until("it follows", || {
+        until("the restarted key server is a replica", || {
             let role = cluster.node(lost).consensus.links.role.borrow().clone();
             matches!(role, Role::Replica { primary: Some(primary) } if primary.name == format!("ks-{next}"))
                 .then_some(())

@@ -156,7 +156,9 @@ async fn a_collector_that_never_answers_does_not_delay_the_end() {
             .until("it is refused", |member| member.failure.is_some())
             .await;
         let asked = tokio::time::timeout(PATIENCE, silent.accept()).await;
-        let _connection = asked.expect("asked in time").expect("accepted");
+        let _connection = asked
+            .expect("the exporter connects in time")
+            .expect("accepted");
         let begun = runtime::clock::now();
         assert!(servers.end(0, Signal::SIGTERM).success());
         runtime::clock::now().duration_since(begun)

@@ -18,7 +18,7 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gdoi",
         "kubectl getvpn status wan",
-        "One view of the group; `groups`, `members` and `sa` hold the details.",
+        "Overview of the group; `groups`, `members` and `sa` show details.",
     ),
     row("show crypto gdoi ks", "kubectl getvpn groups wan", ""),
     row(
@@ -29,17 +29,17 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gdoi ks acl",
         "kubectl getvpn encrypt-status web-0",
-        "As the member enforces it, local entries first.",
+        "Shows the policy that the member enforces, local entries first.",
     ),
     row(
         "show crypto gdoi ks members",
         "kubectl getvpn members wan -o wide",
-        "With the rekeys that each did not acknowledge.",
+        "Includes each member's unacknowledged rekeys.",
     ),
     row(
         "show crypto gdoi ks coop",
         "kubectl getvpn keyservers wan -o wide",
-        "Roles come from Raft: its term and what was committed stand for timers. `SENT` and `RECEIVED` count the messages among key servers; `-o yaml` has them for each peer, with octets.",
+        "Roles come from Raft, so the term and commit index replace the COOP timers. `SENT` and `RECEIVED` count messages between key servers; `-o yaml` shows messages and bytes per peer.",
     ),
     row(
         "show crypto gdoi ks coop version",
@@ -49,7 +49,7 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gdoi ks identifier",
         "kubectl getvpn groups wan -o wide",
-        "Sender-IDs used and left in this epoch.",
+        "Sender-IDs used and remaining in this epoch.",
     ),
     row(
         "show crypto gdoi gm",
@@ -64,12 +64,12 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gdoi gm identifier detail",
         "kubectl getvpn encrypt-status web-0 -o yaml",
-        "Its Sender-ID: `senderID`.",
+        "The member's Sender-ID is in `senderID`.",
     ),
     row(
         "show crypto gdoi rekey sa",
         "kubectl getvpn encrypt-status web-0 -o yaml",
-        "The key encryption key is never shown, its life is: `rekeySaRemainingSeconds`.",
+        "The key encryption key is never shown. Its remaining lifetime is in `rekeySaRemainingSeconds`.",
     ),
     row(
         "show crypto gdoi ipsec sa",
@@ -79,17 +79,17 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "show crypto gkm gm replay",
         "kubectl getvpn encrypt-status web-0 -o yaml",
-        "Dropped packets by reason: `replayed`, `outside_time_window`. Who sent them last: `lastOffenders`.",
+        "Dropped packets by reason: `replayed`, `outside_time_window`. Their most recent senders: `lastOffenders`.",
     ),
     row(
         "show crypto gdoi feature",
         "kubectl getvpn members wan -o wide",
-        "Versions of members; a feature that a member lacks is a condition of the group.",
+        "Shows member versions. A group condition reports features that a member lacks.",
     ),
     row(
         "crypto gdoi ks rekey",
         "kubectl getvpn rekey wan --dry-run",
-        "Without `--dry-run` it is done.",
+        "Omit `--dry-run` to send the rekey.",
     ),
     row(
         "crypto gdoi ks rekey replace-now",
@@ -99,17 +99,17 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "clear crypto gdoi",
         "kubectl getvpn reregister web-0 --fresh",
-        "On a member. Without `--fresh` it keeps its keys until it has new ones.",
+        "Applies to one member. Without `--fresh`, the member keeps its keys until it has new ones.",
     ),
     row(
         "clear crypto gdoi ks members",
         "kubectl getvpn reregister --group wan",
-        "All pods of the group, a few at a time. On each gateway and VM: `gm-sidecar reregister --config /etc/getvpn/gm.yaml`. Members keep their keys until they have new ones; `rekey --replace` makes every old key void, and `evict` shuts a member out.",
+        "Re-registers all pods of the group, a few at a time. On each gateway and VM: `gm-sidecar reregister --config /etc/getvpn/gm.yaml`. Members keep their keys until they have new ones; `rekey --replace` invalidates all old keys, and `evict` removes a member.",
     ),
     row(
         "crypto key generate rsa",
         "kubectl getvpn rsa rotate wan",
-        "The first key is made without being asked.",
+        "The first key is generated automatically.",
     ),
     row(
         "show crypto key mypubkey rsa",
@@ -120,12 +120,12 @@ pub const EQUIVALENTS: &[Equivalent] = &[
     row(
         "crypto key import rsa",
         "kubectl getvpn rsa import wan --file wan.pem --label wan-2",
-        "The label of the present key, at first the name of the group, needs `--overwrite`.",
+        "Reusing the current key's label (initially the group name) requires `--overwrite`.",
     ),
     row(
         "debug crypto gdoi",
         "kubectl getvpn logs wan",
-        "What the `code` of a line means, say [events and messages](messages.md). How much is logged, say `keyServers.logLevel` of the group and `sidecar.logLevel` of a GroupMember, and on gateways and VMs the variable `GETVPN_LOG`. What support needs, by `kubectl getvpn sysdump`.",
+        "[Events and messages](messages.md) explains the `code` of each line. Set the log level with `keyServers.logLevel` on the group, `sidecar.logLevel` on a GroupMember, or the `GETVPN_LOG` variable on gateways and VMs. `kubectl getvpn sysdump` writes a support bundle.",
     ),
 ];
 
@@ -167,7 +167,7 @@ mod tests {
         ] {
             assert!(
                 EQUIVALENTS.iter().any(|known| known.cisco == family),
-                "{family}: nothing here"
+                "{family}: no equivalent command"
             );
         }
     }

@@ -98,7 +98,7 @@ pub enum ClusterCommand {
     /// List groups
     #[command(
         visible_alias = "group",
-        after_help = "Examples:\n  kubectl getvpn groups -A --watch\n  kubectl getvpn groups -o yaml > groups.yaml      as `kubectl apply` takes it"
+        after_help = "Examples:\n  kubectl getvpn groups -A --watch\n  kubectl getvpn groups -o yaml > groups.yaml      suitable for `kubectl apply`"
     )]
     Groups {
         #[command(flatten)]
@@ -169,7 +169,7 @@ pub enum ClusterCommand {
     /// Re-register a member, or every pod of a group, with all its groups, as `clear crypto gdoi`
     /// does on a router
     #[command(
-        after_help = "A member keeps its keys until it has new ones, and goes on with them when no key server answers.\n\nThe pods of a group register a few at a time; exit code 1 when one does not. Gateways and VMs are not reached.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          it forgets its keys first, and is closed until it is admitted\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
+        after_help = "A member keeps its keys until it has new ones, and continues to use them if no key server responds.\n\nThe pods of a group register a few at a time; exit code 1 if any pod fails. Gateways and VMs are not included.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          discards the keys first, and fails closed until registered\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
     )]
     Reregister {
         /// Pod with a sidecar, as NAME or `pod/NAME`; a workload such as `deployment/NAME` selects
@@ -195,7 +195,7 @@ pub enum ClusterCommand {
     },
     /// Test whether members of a group reach each other, and whether their traffic is encrypted
     #[command(
-        after_help = "Sidecars ask by TCP, else UDP, else ICMP, at ports that the rules encrypt. Only an answer that comes encrypted counts,\nand a sidecar that asks watches its pod's interfaces for packets of question and answer unencrypted: exit code 3 when an\nanswer is missing or such a packet is seen. Other traffic of the members is shown and changes nothing. What passes members\nby, for example a mirror port, is not seen here.\n\nOne member of each namespace also connects to the TCP ports of the Services that lead only to members."
+        after_help = "Sidecars send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing sidecar also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
     )]
     ConnectivityTest {
         /// Group name; optional if the namespace has or joins only one group
@@ -212,7 +212,7 @@ pub enum ClusterCommand {
     /// NetworkPolicy
     #[command(
         visible_alias = "netpol",
-        after_help = "They are for the same pods as yours, as far as these are members, and allow UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
+        after_help = "Each generated policy selects the member pods of the original policy, and allows UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
     )]
     NetworkPolicies,
     /// Write a support bundle that contains no secrets
@@ -316,7 +316,7 @@ pub enum MemberCommand {
     /// Request or renew the certificate of a gateway or VM. Run this on that machine; the private
     /// key never leaves it
     #[command(
-        after_help = "Writes chain.pem and trust.pem, and makes member.key if there is none. Run it again, for example once a day, to\nrenew the certificate: a member that runs takes the new one by itself.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
+        after_help = "Writes chain.pem and trust.pem, and generates member.key if it is missing. Run it again, for example once a day, to\nrenew the certificate. A running member reloads it automatically.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
     )]
     Certificate {
         /// GroupMember name

@@ -47,8 +47,11 @@ pub async fn renew(
     let request = request(&key, identity).map_err(|error| failed(error.to_string()))?;
     let status = ask(connection, member, request).await?;
     let (certificate, message) = verdict(status.unwrap_or_default()).map_err(failed)?;
-    let (chain, trust) = parts(&certificate)
-        .ok_or_else(|| failed("the answer holds no certificate and authority".to_owned()))?;
+    let (chain, trust) = parts(&certificate).ok_or_else(|| {
+        failed(
+            "the response must contain both a member certificate and a CA certificate".to_owned(),
+        )
+    })?;
     // A running member may reload these files at any time. Write the CA bundle first so that the
     // files are always usable together.
     replace(&directory.join(GROUP_TRUST_FILE), trust)?;
@@ -66,7 +69,7 @@ fn key(path: &Path) -> Result<KeyPair, ClusterError> {
         Err(error) => return Err(failed("read")(error)),
     }
     let key = KeyPair::generate().map_err(unusable)?;
-    let mut file = private_file::create(path).map_err(failed("make"))?;
+    let mut file = private_file::create(path).map_err(failed("create"))?;
     file.write_all(Zeroizing::new(key.serialize_pem()).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(failed("write"))?;
@@ -100,9 +103,9 @@ async fn ask(
     let made = requests
         .create(&PostParams::default(), &object)
         .await
-        .map_err(ClusterError::api("make a certificate request"))?;
+        .map_err(ClusterError::api("create a certificate request"))?;
     let name = made.name_any();
-    let failed = || ClusterError::api(format!("follow certificate request {name}"));
+    let failed = || ClusterError::api(format!("watch certificate request {name}"));
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
         .timeout(PATIENCE_SECONDS);
@@ -140,7 +143,7 @@ fn verdict(status: CertificateSigningRequestStatus) -> Result<(String, String), 
     }
     let Some(certificate) = status.certificate else {
         return Err(format!(
-            "no answer within {PATIENCE_SECONDS} seconds; does the operator run, and is the group ready?"
+            "not issued within {PATIENCE_SECONDS} seconds; check that the operator is running and the group is ready"
         ));
     };
     let mut conditions = status.conditions.into_iter().flatten();
@@ -191,18 +194,26 @@ mod tests {
     fn the_key_is_made_once_for_its_owner_alone() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(KEY_FILE);
-        let made = key(&path).expect("made").serialize_pem();
-        let mode = fs::metadata(&path).expect("there").permissions().mode();
+        let made = key(&path).expect("key is generated").serialize_pem();
+        let mode = fs::metadata(&path)
+            .expect("key file exists")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!(key(&path).expect("kept").serialize_pem(), made);
         fs::write(&path, "no key").expect("written");
-        let error = key(&path).expect_err("it is not replaced").to_string();
+        let error = key(&path)
+            .expect_err("an invalid key file is not replaced")
+            .to_string();
         assert!(error.contains(KEY_FILE), "{error}");
     }
 
     #[test]
     fn an_answer_is_a_certificate_with_an_authority_or_a_reason() {
-        assert!(!has_ended(&status("Approved", None)), "it comes later");
+        assert!(
+            !has_ended(&status("Approved", None)),
+            "approved but not yet issued"
+        );
         let (own, authority) = (format!("{BEGIN}\nown\n"), format!("{BEGIN}\nauthority\n"));
         let both = format!("{own}{authority}");
         let issued = status("Approved", Some(&both));

@@ -44,7 +44,7 @@ impl Connection {
     /// Creates a client, loading the kubeconfig the same way as kubectl.
     pub async fn open(choice: &ClusterArguments) -> Result<Self, ClusterError> {
         if choice.user.is_none() && !choice.user_groups.is_empty() {
-            let message = "--as-group needs --as, the user who is in these groups";
+            let message = "--as-group needs --as to specify the user to impersonate";
             return Err(ClusterError::Usage(message.to_owned()));
         }
         let options = KubeConfigOptions {
@@ -56,9 +56,8 @@ impl Connection {
                 .await
                 .map_err(|error| no_cluster(&error))?,
             // Without a kubeconfig, fall back to the in-cluster service account.
-            None => Config::incluster().map_err(|_| {
-                ClusterError::NoCluster("there is no kubeconfig file here".to_owned())
-            })?,
+            None => Config::incluster()
+                .map_err(|_| ClusterError::NoCluster("no kubeconfig file found".to_owned()))?,
         };
         if choice.user.is_some() {
             config.auth_info.impersonate.clone_from(&choice.user);

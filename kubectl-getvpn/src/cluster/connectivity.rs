@@ -180,7 +180,7 @@ async fn ask(connection: &Connection, pod: &str, flow: Flow) -> Outcome {
         .map_err(|error| explained(error).to_string())
         .and_then(|said| {
             serde_json::from_str(&said)
-                .map_err(|error| format!("member {pod} said no outcome: {error}"))
+                .map_err(|error| format!("member {pod} returned an invalid probe result: {error}"))
         });
     outcome.unwrap_or_else(|error| Outcome {
         error: Some(error),
@@ -195,7 +195,7 @@ fn explained(error: ClusterError) -> ClusterError {
         ClusterError::Member { pod, message } if unknown.iter().any(|it| message.contains(it)) => {
             ClusterError::Member {
                 pod,
-                message: "its sidecar is older than this program and cannot be asked; it gets the operator's version when the pod is made again"
+                message: "the sidecar is older than this plugin and does not support the probe; recreate the pod to upgrade it to the operator's version"
                     .to_owned(),
             }
         }
@@ -263,8 +263,8 @@ mod tests {
             explained(ClusterError::Member { pod, message }).to_string()
         };
         let old = said("error: unexpected argument '--protocol' found");
-        assert!(old.contains("older than this program"), "{old}");
-        let silent = "no answer of 10.1.0.3 came by getvpn0 within 3 s";
+        assert!(old.contains("older than this plugin"), "{old}");
+        let silent = "no response from 10.1.0.3 arrived on getvpn0 within 3 s";
         assert!(said(silent).ends_with(silent));
     }
 

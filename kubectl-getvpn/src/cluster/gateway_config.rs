@@ -109,10 +109,10 @@ pub fn left_out(group: &GetVpnGroup) -> Vec<&'static str> {
     let sources = group.spec.rekey.is_source_specific();
     [
         copies.then_some(
-            "add `multicastReceivers` to the entry in `groups`, with the addresses of all other members: the group has `multicastDelivery: HeadEndReplication`, and multicast traffic does not go to them otherwise",
+            "add `multicastReceivers` to the entry in `groups`, with the addresses of all other members: the group has `multicastDelivery: HeadEndReplication`, so multicast traffic is sent only to listed members",
         ),
         sources.then_some(
-            "add `rekeySources` to the entry in `groups`, with the addresses of all key servers: the group has `rekey.multicast.sources: KeyServers`, and rekeys are taken from anybody otherwise",
+            "add `rekeySources` to the entry in `groups`, with the addresses of all key servers: the group has `rekey.multicast.sources: KeyServers`, but without the list rekeys are accepted from any source address",
         ),
     ]
     .into_iter()
@@ -189,8 +189,8 @@ mod tests {
         let member: GroupMember =
             serde_json::from_value(object("GroupMember", spec)).expect("a member");
         let key_server: SocketAddr = "192.0.2.7:848".parse().expect("an address");
-        let file = configuration(&member, &group, "edge", &[key_server]).expect("sound values");
-        file.check().expect("a file that the member reads");
+        let file = configuration(&member, &group, "edge", &[key_server]).expect("valid resources");
+        file.check().expect("valid member configuration");
         serde_json::to_value(file).expect("a document")
     }
 

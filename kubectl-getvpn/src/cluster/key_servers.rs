@@ -76,7 +76,7 @@ impl KeyServers {
         peers.sort_by_key(|peer| (Some(&peer.name) != primary, peer.name.clone()));
         if peers.is_empty() {
             return Err(failed(format!(
-                "none runs; see `kubectl -n {} describe getvpngroup {own}`",
+                "no key server is running; see `kubectl -n {} describe getvpngroup {own}`",
                 connection.namespace
             )));
         }
@@ -117,7 +117,7 @@ impl KeyServers {
 pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
     match group.spec.external_key_servers {
         Some(_) => Err(ClusterError::Usage(format!(
-            "GetVpnGroup `{}` has `externalKeyServers`: its rules, keys and members are known there",
+            "GetVpnGroup `{}` has `externalKeyServers`: query those key servers for its rules, keys and members",
             group.name_any()
         ))),
         None => Ok(()),
@@ -171,7 +171,7 @@ async fn credentials(
                 shown = format!("{}/{reader}", connection.namespace);
                 found = Ok(secret);
             }
-            Err(_) => doing.push_str(&format!(", nor that for reading alone in {reader}")),
+            Err(_) => doing.push_str(&format!(" or the read-only certificate in {reader}")),
         }
     }
     let secret = found.map_err(ClusterError::api(doing))?;
@@ -275,7 +275,9 @@ mod tests {
         let connection = api_server(vec![secret("wan-reader")]);
         assert!(credentials(&connection, "wan").await.is_ok());
         let connection = api_server(vec![secret("other-reader")]);
-        let error = credentials(&connection, "wan").await.expect_err("neither");
+        let error = credentials(&connection, "wan")
+            .await
+            .expect_err("neither Secret is readable");
         let words = error.to_string();
         assert!(
             words.contains("shop/wan-admin") && words.contains("wan-reader"),

@@ -116,7 +116,7 @@ pub async fn agent_of(
     let agents = agents.map_err(ClusterError::api("find the agent of the pod's node"))?;
     let stays = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(stays).ok_or_else(|| {
-        let message = format!("there is no agent on node {node}, which runs its member");
+        let message = format!("there is no agent on node {node} to run this pod's member");
         failed(connection, &object.name_any(), message)
     })?;
     Ok((agent.namespace().unwrap_or_default(), agent.name_any()))
@@ -164,7 +164,7 @@ async fn read_all(stream: Option<impl tokio::io::AsyncRead + Unpin>) -> std::io:
 
 fn failed(connection: &Connection, name: &str, message: String) -> ClusterError {
     let message = if message.is_empty() {
-        "no answer".to_owned()
+        "command failed without an error message".to_owned()
     } else {
         message
     };

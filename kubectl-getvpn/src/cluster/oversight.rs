@@ -60,7 +60,7 @@ pub async fn add(
     }
     let blind = operators.pods.is_none() && operators.leases.is_none();
     Ok(blind.then(|| {
-        "whether an operator looks after these namespaces is not known: that needs the right to `list` pods or leases of the operator's namespace".to_owned()
+        "cannot check whether an operator manages these namespaces: this requires permission to `list` pods or leases in the operator's namespace".to_owned()
     }))
 }
 
@@ -225,7 +225,7 @@ mod tests {
         for refuses in [true, false] {
             let mut all = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
             let to = connection(refuses).await;
-            let note = add(&to, &mut all).await.expect("answers");
+            let note = add(&to, &mut all).await.expect("API requests succeed");
             let facts = &all["shop"];
             assert_eq!(facts.other_pods.len(), 1);
             assert_eq!(note.is_some(), refuses, "{note:?}");

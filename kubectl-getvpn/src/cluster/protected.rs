@@ -31,7 +31,7 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
     let judgement = namespace::validate(&groups, &associations, &[] as &[GroupMember]);
     let Some(validated) = judgement.group(group) else {
         return Err(ClusterError::Usage(format!(
-            "GetVpnGroup `{group}` was not accepted; `kubectl getvpn diagnose` says why"
+            "GetVpnGroup `{group}` was not accepted; run `kubectl getvpn diagnose` for the reason"
         )));
     };
     let mut policy = policy::in_cluster(validated)
@@ -205,10 +205,18 @@ mod tests {
         assert_eq!(chosen(&policy(&[ping])), Some((ICMP, None)));
 
         let [there, _] = web;
-        assert_eq!(chosen(&policy(&[there])), None, "answers go unencrypted");
+        assert_eq!(
+            chosen(&policy(&[there])),
+            None,
+            "responses would be unencrypted"
+        );
         let mut bringing_up = policy(&[all]);
         bringing_up.direction = Direction::ReceiveOnly;
-        assert_eq!(chosen(&bringing_up), None, "nobody encrypts");
+        assert_eq!(
+            chosen(&bringing_up),
+            None,
+            "receive-only members do not encrypt"
+        );
     }
 
     #[test]

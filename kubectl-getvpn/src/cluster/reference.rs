@@ -36,7 +36,7 @@ fn name_of<K: Resource<DynamicType = ()>>(text: &str, short: &str) -> Result<Str
         Some((kind, name)) if means::<K>(kind, short) => Ok(name.to_owned()),
         Some(_) => {
             let kind = K::kind(&()).to_ascii_lowercase();
-            Err(format!("give the name alone, or `{kind}/NAME`"))
+            Err(format!("expected `NAME` or `{kind}/NAME`"))
         }
     }
 }
@@ -150,7 +150,7 @@ pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterE
         Ok(Some(_)) => Ok(name.to_owned()),
         Ok(None) => {
             let ours = ListParams::default().labels(labels::ROLE);
-            let otherwise = "`kubectl get pods -A` lists all";
+            let otherwise = "`kubectl get pods -A` lists all pods";
             Err(absent::<Pod>(connection, name, &ours, otherwise).await)
         }
         // A user may be allowed to exec into a pod without being allowed to read it.
@@ -174,7 +174,7 @@ async fn pod_behind(
         _ if means::<Service>(kind, "svc") => ApiResource::erase::<Service>(&()),
         _ => {
             return Err(ClusterError::Usage(format!(
-                "`{kind}/{name}` stands for no pod; name a pod, or a deployment, statefulset, daemonset, replicaset, job or service as `deployment/NAME`"
+                "unsupported kind in `{kind}/{name}`; use pod, deployment, statefulset, daemonset, replicaset, job or service, as in `deployment/NAME`"
             )));
         }
     };

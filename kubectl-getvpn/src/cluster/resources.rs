@@ -88,7 +88,7 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
 
 /// Fetches a group by name. Fails with a usage error if the group does not exist.
 pub async fn group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
-    let otherwise = "`kubectl getvpn groups -A` lists all";
+    let otherwise = "`kubectl getvpn groups -A` lists all groups";
     reference::object(connection, "group", name, otherwise).await
 }
 
@@ -182,7 +182,7 @@ async fn member_reports(connection: &Connection, group: &GetVpnGroup) -> kube::R
         let api = connection.within(namespace).named::<GroupMember>();
         let members = match api.list(&ListParams::default()).await {
             Err(error) if is_forbidden(&error) && *namespace != connection.namespace => {
-                runtime::complain!("note: namespace {namespace} is left out: {}", words(&error));
+                runtime::complain!("note: skipping namespace {namespace}: {}", words(&error));
                 continue;
             }
             result => result?,
@@ -287,7 +287,7 @@ pub async fn member_pods(
     for namespace in namespaces.filter(|it| *it != key.namespace) {
         match member_pods_in(&connection.within(namespace), key).await {
             Err(error) if error.is_forbidden() => {
-                runtime::complain!("note: namespace {namespace} is left out: {error}");
+                runtime::complain!("note: skipping namespace {namespace}: {error}");
             }
             found => pods.extend(found?),
         }

@@ -24,11 +24,16 @@ pub enum Held {
 impl fmt::Display for Held {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Signs => formatter.write_str("holds it, and signs with it"),
-            Self::Follows => formatter.write_str("holds it; it signs once every member knows it"),
-            Self::NotYet => formatter.write_str("does not hold it yet"),
+            Self::Signs => formatter.write_str("has the key and signs with it"),
+            Self::Follows => formatter.write_str(
+                "has the key and will sign with it once every member has the public key",
+            ),
+            Self::NotYet => formatter.write_str("does not have the key yet"),
             Self::NoAnswer(why) => {
-                write!(formatter, "{why}; it gets the key when it is back")
+                write!(
+                    formatter,
+                    "{why}; will receive the key when it is back online"
+                )
             }
         }
     }
@@ -50,7 +55,7 @@ pub fn results(
     let mut results: BTreeMap<String, Held> = statuses
         .flat_map(|status| &status.peers)
         .map(|peer| {
-            let why = "it does not run".to_owned();
+            let why = "not running".to_owned();
             (peer.name.clone(), Held::NoAnswer(why))
         })
         .collect();
@@ -117,7 +122,7 @@ mod tests {
                 Held::Follows,
                 Held::NotYet,
                 silent("timed out"),
-                silent("it does not run")
+                silent("not running")
             ]
         );
     }

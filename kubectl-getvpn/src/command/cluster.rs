@@ -67,7 +67,8 @@ fn with_session(
     arguments: &ClusterArguments,
     command: impl AsyncFnOnce(&Session) -> Result<ExitCode, Failure>,
 ) -> Result<ExitCode, Failure> {
-    let executor = executor().map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
+    let executor = executor()
+        .map_err(|error| Failure::usage(format!("cannot start the async runtime: {error}")))?;
     executor.block_on(async {
         let session = Session {
             connection: Connection::open(arguments).await?,
@@ -200,7 +201,7 @@ impl Session {
         match groups.as_slice() {
             [group] => Ok((group.namespace.to_owned(), group.name.to_owned())),
             [] => Err(ClusterError::Usage(format!(
-                "there is no GetVpnGroup in {place}; `kubectl getvpn groups -A` lists all"
+                "there is no GetVpnGroup in {place}; `kubectl getvpn groups -A` lists all groups"
             ))),
             several => {
                 let argument = |group: &GroupKey<'_>| match group.namespace == to.namespace {
@@ -302,7 +303,7 @@ impl Session {
         let service = service.map_err(ClusterError::api(doing))?;
         if gateway_config::outer_addresses(&service).is_empty() {
             runtime::complain!(
-                "note: Service {name} has no IP address outside of the cluster, so `keyServers` names the one inside; set `spec.keyServers.service.type: LoadBalancer` in the group and write the file again when there is one, or name an address that the machine reaches"
+                "note: Service {name} has no IP address outside of the cluster, so `keyServers` contains its cluster IP; set `spec.keyServers.service.type: LoadBalancer` in the group and regenerate the file once an IP is assigned, or enter an address that the machine can reach"
             );
         }
         Ok(gateway_config::addresses(&service))
@@ -310,16 +311,16 @@ impl Session {
 
     async fn member_config(&self, name: &str) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        let otherwise = "`kubectl get groupmembers -A` lists all";
+        let otherwise = "`kubectl get groupmembers -A` lists all GroupMembers";
         let member: GroupMember = reference::object(to, "GroupMember", name, otherwise).await?;
         if member.spec.pod_selector.is_some() {
             return Err(Failure::usage(format!(
-                "GroupMember `{name}` selects pods, whose sidecars get their configuration by themselves; make one without `podSelector` for a gateway"
+                "GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
             )));
         }
         if is_foreign(&member) {
             return Err(Failure::usage(format!(
-                "GroupMember `{name}` names a group of another namespace; create that of a gateway or VM in the group's namespace"
+                "GroupMember `{name}` refers to a group in another namespace; the GroupMember of a gateway or VM must be in the group's namespace"
             )));
         }
         let group = &resources::group(to, &member.spec.group_ref.name).await?;

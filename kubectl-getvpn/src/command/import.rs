@@ -67,7 +67,7 @@ fn for_routers(
     let (import, routers) = converted.map_err(|obstacles| {
         let lines: String = obstacles.iter().map(|it| format!("\n  {it}")).collect();
         LabError::Usage(format!(
-            "no group for routers can be created, and nothing was written:{lines}"
+            "cannot create groups for the routers; nothing was written:{lines}"
         ))
     })?;
     private_file::create_directory(directory).map_err(|error| match error.kind() {
@@ -81,7 +81,7 @@ fn for_routers(
     tell(&import);
     let keyed = routers.iter().filter(|it| !it.addresses.is_empty());
     runtime::complain!(
-        "{}: commands for each router, and {KEYS} and the policy of each group for the key servers; routers with a new key: {}. Keep these files secret",
+        "{}: wrote the commands for each router, and {KEYS} and the group policies for the key servers; routers with a new key: {}. Keep these files secret",
         directory.display(),
         keyed.count()
     );

@@ -137,7 +137,7 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
                 return Ok(ExitCode::SUCCESS);
             }
             say!(
-                "the nodes run, but the key servers know nothing of {} any more: their data is gone. Create it again with `kubectl getvpn lab apply -f {}`",
+                "the nodes are running, but the key servers have lost their data for {}. Recreate it with `kubectl getvpn lab apply -f {}`",
                 lost.join(", "),
                 lab.source.display()
             );
@@ -254,7 +254,7 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
         lab.place(node)?.namespace.clone()
     };
     let Some((name, arguments)) = program.split_first() else {
-        return Err(LabError::Usage("name a program to run".to_owned()));
+        return Err(LabError::Usage("specify a command to run".to_owned()));
     };
     let status = namespace::command(&namespace, name)
         .args(arguments)
@@ -270,7 +270,7 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
         match node.behind.first() {
             None => Ok(node.name.as_str()),
             Some(member) => Err(LabError::Usage(format!(
-                "{name} hangs on {member} and not on the core, where cuts are made: cut {member}, or run `kubectl getvpn lab exec {name} -- ip link set eth0 down`"
+                "{name} is behind {member}, and only nodes on the core network can be partitioned: partition {member}, or run `kubectl getvpn lab exec {name} -- ip link set eth0 down`"
             ))),
         }
     };
@@ -281,8 +281,8 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
     };
     network::partition(lab.lab_name(), cut)?;
     say!(
-        "{node} is cut from {}; join it with `lab heal {node}`",
-        from.unwrap_or("all others")
+        "{node} is disconnected from {}; reconnect it with `lab heal {node}`",
+        from.unwrap_or("all other nodes")
     );
     Ok(ExitCode::SUCCESS)
 }

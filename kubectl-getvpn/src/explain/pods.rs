@@ -73,7 +73,7 @@ impl End {
                 .is_some_and(|it| it.step == MigrationStep::InboundOnly)
             {
                 warnings.push(format!(
-                    "It is still sent unencrypted, because {} is at the step InboundOnly",
+                    "The packet is still sent unencrypted, because {} is at migration step InboundOnly",
                     self.name
                 ));
             }

@@ -16,7 +16,7 @@ const WITH_PORTS: [u8; 3] = [6, UDP, 132];
 pub(crate) fn protocol(text: &str) -> Result<u8, String> {
     Protocol::number(text).ok_or_else(|| {
         let names = Protocol::NAMES.map(|(name, _)| name);
-        format!("write {} or a number 0 to 255", names.join(", "))
+        format!("expected {} or a number from 0 to 255", names.join(", "))
     })
 }
 
@@ -56,7 +56,7 @@ impl Question {
             return Ok(());
         }
         Err(LabError::Usage(format!(
-            "no packet goes from {} to {}: one is an IPv4 address, the other an IPv6 address",
+            "cannot send a packet from {} to {}: one is an IPv4 address, the other an IPv6 address",
             self.source, self.destination
         )))
     }

@@ -37,7 +37,7 @@ fn said(text: &str, protocol_name: Option<&str>, ports: Option<(u16, u16)>) -> S
 }
 
 fn lines(resources: &Resources, question: &Question) -> Vec<String> {
-    let explanations = explain(resources, question).expect("an answer");
+    let explanations = explain(resources, question).expect("an explanation");
     explanations.iter().map(ToString::to_string).collect()
 }
 
@@ -118,7 +118,7 @@ fn a_member_of_two_groups_follows_the_first_rule_of_both() {
     assert_eq!(
         lines(&resources, &question),
         [
-            "voice: no rule fits it, so it goes unencrypted",
+            "voice: no rule matches, so the packet is sent unencrypted",
             "data: rule `everything` of `data-everything` encrypts it",
             "voice and data: rule `everything` of `data-everything` encrypts it",
         ]
@@ -131,7 +131,7 @@ fn a_member_of_two_groups_follows_the_first_rule_of_both() {
         .expect_err("no such packet")
         .to_string();
     assert!(
-        error.contains("no packet goes from 10.1.1.2 to fd00::1"),
+        error.contains("cannot send a packet from 10.1.1.2 to fd00::1"),
         "{error}"
     );
 }
@@ -142,7 +142,7 @@ fn a_rule_between_members_applies_under_a_condition() {
     let resources = text("", "").replace(networks, "Permit, between: Members");
     assert_eq!(
         said(&resources, Some("UDP"), Some((1, 2))),
-        "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule fits it, so it goes unencrypted"
+        "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule matches, so the packet is sent unencrypted"
     );
 }
 
@@ -181,7 +181,7 @@ fn a_packet_between_pods_is_explained_by_the_groups_of_both() {
     for receiver in [&other, &outsider] {
         assert_eq!(
             between(&web, receiver, &question),
-            "no rule fits it, so it goes unencrypted"
+            "no rule matches, so the packet is sent unencrypted"
         );
     }
     assert_eq!(

@@ -95,7 +95,7 @@ fn a_kubeconfig_is_found_as_kubectl_finds_it() {
     assert_eq!((code, errors.as_str()), (0, ""));
 
     let (code, _, errors) = run(&server, &["groups", "--kubeconfig", "/nowhere/config"]);
-    assert_eq!(code, 2, "one that is named must be there");
+    assert_eq!(code, 2, "an explicit --kubeconfig file must exist");
     assert!(errors.contains("/nowhere/config"), "{errors}");
 }
 
@@ -194,7 +194,7 @@ fn pods_are_named_as_kubectl_names_them() {
     let server = ApiServer::start(with_pods);
     let (code, _, errors) = run(&server, &["encrypt-status", "node/one"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("stands for no pod"), "{errors}");
+    assert!(errors.contains("unsupported kind"), "{errors}");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn an_empty_list_says_where_it_looked() {
     assert_eq!(code, 0);
     assert_eq!(
         errors,
-        "there are no groups in namespace `shop`; -A looks in all\n"
+        "there are no groups in namespace `shop`; use -A to list all namespaces\n"
     );
     let (_, said, errors) = run(&server, &["groups", "-o", "json"]);
     let none: Value = serde_json::from_str(&said).expect("JSON");
@@ -293,9 +293,12 @@ fn a_watched_list_goes_on_with_what_changes() {
     assert!(next().starts_with("NAMESPACE"));
     assert!(!next().contains("wan-ks-1"));
     assert!(next().contains("lan"));
-    assert!(next().contains("wan-ks-1"), "only the row that is another");
-    plugin.kill().expect("it runs");
-    plugin.wait().expect("it ends");
+    assert!(
+        next().contains("wan-ks-1"),
+        "only the changed row is printed"
+    );
+    plugin.kill().expect("the plugin is still running");
+    plugin.wait().expect("the plugin exits");
 }
 
 #[test]
@@ -384,7 +387,7 @@ fn policies_that_let_encrypted_packets_through_are_printed_as_kubectl_takes_them
     assert_eq!(code, 0, "{errors}");
     let said: Value = serde_json::from_str(&said).expect("JSON");
     let items = said["items"].as_array().expect("a list");
-    assert_eq!(items.len(), 1, "none for getvpn's own");
+    assert_eq!(items.len(), 1, "getvpn's own policies get no companion");
     assert_eq!(items[0]["kind"], "NetworkPolicy");
     assert_eq!(items[0]["metadata"]["name"], "getvpn-closed");
     assert_eq!(items[0]["metadata"]["namespace"], "shop");

@@ -69,7 +69,10 @@ fn the_rule_that_decides_about_a_packet_is_named() {
         "branch: rule `branches` of `branch-to-branch` encrypts it\n"
     );
     let (_, said, _) = run(&["explain", "-f", file, "192.0.2.1", "10.1.2.2"]);
-    assert_eq!(said, "branch: no rule fits it, so it goes unencrypted\n");
+    assert_eq!(
+        said,
+        "branch: no rule matches, so the packet is sent unencrypted\n"
+    );
 }
 
 #[test]
@@ -95,14 +98,14 @@ fn resources_come_from_standard_input_with_those_of_others_between_them() {
     let mut stdin = plugin.stdin.take().expect("piped");
     stdin.write_all(text.as_bytes()).expect("written");
     drop(stdin);
-    let output = plugin.wait_with_output().expect("it ends");
+    let output = plugin.wait_with_output().expect("the plugin exits");
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),
         "branch: rule `branches` of `branch-to-branch` encrypts it\n"
     );
     assert_eq!(
         String::from_utf8_lossy(&output.stderr),
-        "note: passed over, as only a cluster needs it: Secret `branch-psk`\n"
+        "note: skipped objects that only a cluster needs: Secret `branch-psk`\n"
     );
 }
 
@@ -150,7 +153,7 @@ fn kubectl_gets_candidates_with_descriptions_and_a_last_line_for_the_shell() {
         ("lab st", "status\tShow key servers, members and keys\n:4\n"),
         (
             "groups --all",
-            "--all-namespaces\tAll namespaces, for lists\n:4\n",
+            "--all-namespaces\tList objects across all namespaces\n:4\n",
         ),
         ("groups --output y", "yaml\tYAML\n:4\n"),
         ("groups --output=j", "json\tJSON\n:4\n"),
@@ -299,7 +302,7 @@ fn a_lab_that_is_not_up_is_said_to_be_so() {
     assert!(errors.contains("no lab `never-started` is up"), "{errors}");
     assert!(errors.contains("lab up -f FILE"), "{errors}");
     let (code, output, _) = run(&["lab", "down", "--name", "never-started"]);
-    assert_eq!(code, 0, "ending what is not there is fine");
+    assert_eq!(code, 0, "`lab down` succeeds for a missing lab");
     assert!(output.contains("was not up"), "{output}");
 }
 

@@ -153,7 +153,7 @@ fn nodes_reach_each_other_through_the_core_unless_they_are_cut() {
         reaches(&second, &server);
 
         network::partition(&lab.0, Cut::Pair("m-1", "m-2")).expect("cut");
-        network::partition(&lab.0, Cut::Pair("m-1", "m-2")).expect("cutting twice is fine");
+        network::partition(&lab.0, Cut::Pair("m-1", "m-2")).expect("partitioning is idempotent");
         assert!(!arrives(&first, &second) && !arrives(&second, &first));
         reaches(&first, &server);
         network::join(&lab.0, Cut::Pair("m-2", "m-1")).expect("join");
@@ -167,7 +167,7 @@ fn nodes_reach_each_other_through_the_core_unless_they_are_cut() {
     }
     assert!(down::down(&lab.0).expect("down"));
     lab.assert_nothing_is_left();
-    assert!(!down::down(&lab.0).expect("a second time is fine"));
+    assert!(!down::down(&lab.0).expect("teardown is idempotent"));
 }
 
 #[test]
@@ -214,7 +214,10 @@ fn multicast_reaches_every_other_node_once() {
         let (length, source) = listener.recv_from(&mut buffer).expect("multicast arrives");
         assert_eq!((length, source), (3, sender.local_addr().expect("address")));
         listener.set_read_timeout(Some(MOMENT)).expect("socket");
-        assert!(listener.recv_from(&mut buffer).is_err(), "and only once");
+        assert!(
+            listener.recv_from(&mut buffer).is_err(),
+            "multicast arrives only once"
+        );
     }
     router.kill().expect("kill");
     router.wait().expect("wait");
@@ -243,7 +246,7 @@ fn a_crash_of_up_halfway_leaves_nothing_after_down() {
     assert_eq!(
         running.len(),
         3,
-        "they outlive the command that started them"
+        "key servers outlive the command that started them"
     );
 
     let mut second = start_up(&lab, programs.path());
@@ -302,14 +305,14 @@ fn down_finds_a_lab_whose_record_was_lost() {
     let lab = Lab::new("test-lost");
     let programs = idle_programs();
     let mut up = start_up(&lab, programs.path());
-    wait_until("the record", || lab.0.state_file().exists());
+    wait_until("the state file", || lab.0.state_file().exists());
     wait_until("processes", || {
         !namespace::processes(&namespace::list(&lab.0)).is_empty()
     });
     up.kill().expect("kill");
     up.wait().expect("wait");
     // Retry, because processes started by `lab up` may still be writing to the directory.
-    wait_until("its record to be lost", || {
+    wait_until("the state directory to be removed", || {
         std::fs::remove_dir_all(lab.0.directory()).is_ok()
     });
     let (ended, text) = take_down(&lab);
@@ -333,7 +336,7 @@ fn a_key_server_that_ends_at_once_ends_up_with_its_log_and_nothing_is_left() {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
-        text.contains("ended while") && text.contains("the disk is full"),
+        text.contains("exited while") && text.contains("the disk is full"),
         "{text}"
     );
     lab.assert_nothing_is_left();

@@ -126,20 +126,22 @@ fn capital(sentence: &str) -> String {
 
 fn page() -> String {
     let mut text = format!(
-        "<!-- Generated from {ORIGIN} -->\n\n# Permissions of the operator\n\n\
-         Everything the operator may do, and why. The Helm chart and the Kustomize base make their roles from this \
-         table.\n\n\
-         With `watchNamespaces` in the chart's values, the rules of the first table are Roles in those namespaces, \
-         and those of the second do not exist: of any other namespace the operator can read nothing but the \
-         GetVpnGroups. Those are in a ClusterRole because a Role goes with its namespace, and groups there have a \
-         finalizer that the operator removes. Nodes are in no namespace, and only they tell from which addresses they \
-         probe protected pods.\n"
+        "<!-- Generated from {ORIGIN} -->\n\n\
+         # Permissions of the operator\n\n\
+         Everything the operator may do, and why. The Helm chart and the Kustomize base generate \
+         their roles from this table.\n\n\
+         With `watchNamespaces` in the chart's values, the rules of the first table are Roles in \
+         those namespaces, and those of the second do not exist: in any other namespace the \
+         operator can read only GetVpnGroups. Access to GetVpnGroups is in a ClusterRole because a \
+         Role is deleted with its namespace, while the operator must still remove the finalizers \
+         of the groups there. Nodes are cluster-scoped, and are the only source for the addresses \
+         from which kubelets probe protected pods.\n"
     );
     for (scope, title) in [
-        (Scope::Watched, "In every namespace that is looked after"),
+        (Scope::Watched, "In every watched namespace"),
         (
             Scope::AllNamespaces,
-            "For the whole cluster, when all namespaces are looked after",
+            "For the whole cluster, when all namespaces are watched",
         ),
         (Scope::Cluster, "For the whole cluster"),
         (Scope::Own, "In the operator's own namespace"),

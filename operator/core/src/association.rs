@@ -139,7 +139,7 @@ mod tests {
         };
         let (fine, refused) = (judged(true, "Accepted"), judged(false, "OrderConflict"));
         for before in [None, Some(&fine), Some(&judged(false, "Shadowed"))] {
-            let told = notice(before, &refused).expect("news");
+            let told = notice(before, &refused).expect("a new rejection emits an event");
             assert_eq!(told.reason, events::Reason::ResourceRefused);
             assert_eq!(told.note, "OrderConflict: spec.order: why");
         }

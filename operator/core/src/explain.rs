@@ -59,11 +59,14 @@ impl fmt::Display for Answer<'_> {
             }
             Self::MissingMirror { association, rule } => write!(
                 formatter,
-                "no rule fits it, so it goes unencrypted; rule `{}` of `{association}` encrypts the other way only: a rule from \
-                 {} to {} is missing",
+                "no rule matches, so the packet is sent unencrypted; rule `{}` of `{association}` \
+                 encrypts only the reverse direction: a rule from {} to {} is missing",
                 rule.name, rule.destination, rule.source
             ),
-            Self::NoRule => write!(formatter, "no rule fits it, so it goes unencrypted"),
+            Self::NoRule => write!(
+                formatter,
+                "no rule matches, so the packet is sent unencrypted"
+            ),
         }
     }
 }

@@ -64,8 +64,7 @@ pub fn validate<'a>(
         return Err(vec![rejection]);
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
-        let message =
-            "may not be 'Disabled' when `keyServersFrom` is set; say who may join this group";
+        let message = "may not be 'Disabled' when `keyServersFrom` is set; specify which members may join this group";
         let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
         return Err(vec![group.refuse(field, reason, message)]);
     }
@@ -95,7 +94,7 @@ pub fn validate<'a>(
     }
     keep_reachable(&mut validated, accepted);
     if validated.associations.is_empty() {
-        let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep the rules that they have";
+        let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep their current rules";
         let mut errors = vec![group.refuse("spec", Reason::NoSecurityAssociations, message)];
         errors.append(&mut validated.rejections);
         return Err(errors);
@@ -148,7 +147,7 @@ fn judge<'a>(
     let spec = &association.spec;
     if let Some(other) = accepted.get(&spec.order) {
         let message = format!(
-            "{} is the order of `{}` already; each SecurityAssociation of a group needs its own",
+            "order {} is already used by `{}`; each SecurityAssociation of a group needs a unique order",
             spec.order,
             name(&other.association.metadata)
         );
@@ -181,12 +180,12 @@ fn judge<'a>(
             used.security_associations,
             MOST_SECURITY_ASSOCIATIONS,
             "SAs in the group",
-            "a permit rule takes two, or four when its ends differ; summarise prefixes",
+            "a permit rule takes two, or four when its source and destination differ; summarise prefixes",
         ),
         (
             all,
             MOST_RULES,
-            "rules here, with those for the way back and implicit ones",
+            "rules in this object, including mirror and implicit rules",
             "split the object",
         ),
         (

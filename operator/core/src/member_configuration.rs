@@ -72,9 +72,9 @@ pub struct Membership<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unready {
     /// The group has no key server that the member could register with.
-    #[error("no key server of group `{0}` has an address yet; the member tries again")]
+    #[error("no key server of group `{0}` has an address yet; the member will retry")]
     NoKeyServers(String),
-    #[error("the pod has no address yet; the member tries again")]
+    #[error("the pod has no address yet; the member will retry")]
     NoAddress,
     /// A resource has an invalid value that bypassed admission.
     #[error(transparent)]
@@ -163,7 +163,7 @@ pub fn configuration(
         network_policies: surroundings.network_policies.clone(),
         ..member_config(place::MEMBER_NAME, identity, &specs, groups)
     };
-    let document = serde_json::to_value(document).expect("a configuration has no odd keys");
+    let document = serde_json::to_value(document).expect("the configuration has only string keys");
     let origins = memberships.iter().filter_map(|membership| {
         let made = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![made(membership.group), made(membership.host)];

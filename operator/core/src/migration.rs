@@ -144,7 +144,7 @@ pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
     if let Some(failure) = &status.failure {
         let message = match status.last_handled_retry {
             Some(_) => format!(
-                "rolled back to {step:?}: {failure}; repair this and run `kubectl getvpn migration --retry`"
+                "rolled back to {step:?}: {failure}; fix the cause and run `kubectl getvpn migration --retry`"
             ),
             None => format!("holding at {step:?}: {failure}"),
         };

@@ -149,7 +149,7 @@ fn judge<'a>(
     let (host, outcome) = match host(groups, group) {
         // External key servers define their groups' rules, so SecurityAssociations do not apply.
         _ if group.spec.external_key_servers.is_some() => {
-            let message = "the group has `externalKeyServers`, which decide its rules; write these there, and delete this object";
+            let message = "the group has `externalKeyServers`, which define its rules; configure the rules on those key servers and delete this object";
             let refused = associations
                 .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
                 .map(|it| it.refuse(GROUP_REF, Reason::InvalidReference, message));
@@ -176,7 +176,7 @@ fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), 
     if !by_gdoi || member.spec.nat_traversal != NatTraversal::Required {
         return Ok(());
     }
-    let message = "cannot be required with GDOI; write 'Auto' or 'Disabled'";
+    let message = "cannot be required with GDOI; use 'Auto' or 'Disabled'";
     Err(member.refuse("spec.natTraversal", Reason::InvalidValue, message))
 }
 
@@ -200,7 +200,7 @@ fn host<'a>(
     let host = host.ok_or_else(|| not_found(group, field, wanted))?;
     if host.spec.key_servers.is_none() {
         let message = format!(
-            "`{wanted}` has no key servers of its own; name the group that has `keyServers`"
+            "`{wanted}` has no key servers of its own; reference a group that has `keyServers`"
         );
         return Err(group.refuse(field, Reason::InvalidReference, message));
     }
@@ -217,7 +217,7 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
     match guest {
         Some(guest) if group.spec.authorization.mode == AuthorizationMode::Disabled => {
             let message = format!(
-                "may not be 'Disabled' while `{}` uses the same key servers; say who may join this group",
+                "may not be 'Disabled' while `{}` uses the same key servers; specify which members may join this group",
                 name(&guest.metadata)
             );
             let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
@@ -238,9 +238,8 @@ fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
         let owner = *owners.entry((host, number)).or_insert(group);
         if !std::ptr::eq(owner, group) {
             let owner = name(&owner.metadata);
-            let message = format!(
-                "{number} is the number of `{owner}`, which the same key servers serve already"
-            );
+            let message =
+                format!("group ID {number} is already used by `{owner}` on the same key servers");
             let rejection = group.refuse("spec.groupID", Reason::GroupIdConflict, message);
             judged.outcome = Err(vec![rejection]);
         }
@@ -258,7 +257,8 @@ fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection
     let Some(Ordinal(beyond)) = order.find(|ordinal| ordinal.0 >= count) else {
         return Ok(());
     };
-    let message = format!("names key server {beyond}, but the group has {count}, numbered from 0");
+    let message =
+        format!("refers to key server {beyond}, but the group has {count}, numbered from 0");
     Err(member.refuse("spec.keyServerOrder", Reason::InvalidValue, message))
 }
 
@@ -289,7 +289,7 @@ fn check_selector(
     match chosen {
         Some((group, _)) if same_namespace(&member.metadata, &group.metadata) => {
             let message = format!(
-                "chooses the key servers of `{}`; a key server cannot be a member: name labels that only members have",
+                "selects the key servers of `{}`; a key server cannot be a member: use labels that only members have",
                 name(&group.metadata)
             );
             Err(member.refuse(

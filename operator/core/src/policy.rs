@@ -43,14 +43,14 @@ pub enum BuildError {
         field: &'static str,
         cause: ValueError,
     },
-    #[error("`{field}` is {value}, which is outside its range")]
+    #[error("`{field}` is {value}, which is out of range")]
     Number { field: &'static str, value: i64 },
     /// The multicast rekey address is not a valid IP address.
-    #[error("`rekey.multicast.address` is `{0}`, which is no IP address")]
+    #[error("`rekey.multicast.address` is `{0}`, which is not an IP address")]
     Address(String),
     #[error("`{0}` is required")]
     Missing(&'static str),
-    #[error("the key servers would refuse the policy: {}", join(.0, "; "))]
+    #[error("the key servers would reject the policy: {}", join(.0, "; "))]
     Refused(Vec<PolicyError>),
 }
 

@@ -62,7 +62,7 @@ pub const RULES: &[Rule] = &[
         resources: &["securityassociations", "groupmembers"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "reads what users want",
+        reason: "reads the desired state",
     },
     Rule {
         scope: Scope::Watched,
@@ -74,7 +74,7 @@ pub const RULES: &[Rule] = &[
         ],
         names: &[],
         verbs: &["patch"],
-        reason: "reports what is",
+        reason: "writes the status of these resources",
     },
     Rule {
         scope: Scope::Watched,
@@ -82,7 +82,7 @@ pub const RULES: &[Rule] = &[
         resources: &["getvpngroups/finalizers"],
         names: &[],
         verbs: &["update"],
-        reason: "owns objects whose deletion holds up the group's, where the cluster enforces this",
+        reason: "sets `blockOwnerDeletion` on a group's objects in clusters that enforce owner reference permissions",
     },
     // Permissions for namespaces labelled `getvpn.dev/injection=protect`.
     Rule {
@@ -116,7 +116,7 @@ pub const RULES: &[Rule] = &[
         resources: &["statefulsets"],
         names: &[],
         verbs: &["list", "watch", "create", "patch", "delete"],
-        reason: "runs key servers; deletes a StatefulSet, never its pods, only to make it again with larger volumes",
+        reason: "runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes",
     },
     Rule {
         scope: Scope::Watched,
@@ -124,7 +124,7 @@ pub const RULES: &[Rule] = &[
         resources: &["services", "configmaps", "serviceaccounts"],
         names: &[],
         verbs: &["list", "watch", "create", "patch"],
-        reason: "key servers are found, configured and run without API token; pods with a sidecar find the enrolment endpoint",
+        reason: "manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar",
     },
     Rule {
         scope: Scope::Watched,
@@ -132,7 +132,7 @@ pub const RULES: &[Rule] = &[
         resources: &["poddisruptionbudgets"],
         names: &[],
         verbs: &["list", "watch", "create", "patch"],
-        reason: "one key server is down at a time",
+        reason: "limits disruptions to one key server at a time",
     },
     Rule {
         scope: Scope::Watched,
@@ -140,7 +140,7 @@ pub const RULES: &[Rule] = &[
         resources: &["networkpolicies"],
         names: &[],
         verbs: &["list", "watch", "create", "patch"],
-        reason: "says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods",
+        reason: "restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce",
     },
     Rule {
         scope: Scope::Watched,
@@ -148,7 +148,7 @@ pub const RULES: &[Rule] = &[
         resources: &["secrets"],
         names: &[],
         verbs: &["get", "create", "patch"],
-        reason: "writes the certificates of a group and reads the pre-shared keys a group names; never lists or watches",
+        reason: "writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches",
     },
     Rule {
         scope: Scope::Watched,
@@ -156,7 +156,7 @@ pub const RULES: &[Rule] = &[
         resources: &["persistentvolumeclaims"],
         names: &[],
         verbs: &["get", "patch"],
-        reason: "lets volumes grow; sees whether there are any before it makes a sealing key",
+        reason: "expands volumes; checks for existing volumes before it generates a sealing key",
     },
     Rule {
         scope: Scope::Watched,
@@ -164,7 +164,7 @@ pub const RULES: &[Rule] = &[
         resources: &["pods"],
         names: &[],
         verbs: &["get", "list", "watch", "delete"],
-        reason: "follows key servers, pods with a sidecar and those that members meet unencrypted by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one",
+        reason: "watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one",
     },
     Rule {
         scope: Scope::Watched,
@@ -172,7 +172,7 @@ pub const RULES: &[Rule] = &[
         resources: &["events"],
         names: &[],
         verbs: &["create", "patch"],
-        reason: "tells users what happened",
+        reason: "emits Events for users",
     },
     // Permissions for serving members.
     Rule {
@@ -181,7 +181,7 @@ pub const RULES: &[Rule] = &[
         resources: &["endpointslices"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "tells members the endpoints of Services, which they translate themselves",
+        reason: "sends members the endpoints of Services, which they translate themselves",
     },
     Rule {
         scope: Scope::AllNamespaces,
@@ -189,7 +189,7 @@ pub const RULES: &[Rule] = &[
         resources: &["namespaces"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "knows which namespaces want injection, from their labels",
+        reason: "reads the namespace labels that enable injection",
     },
     Rule {
         scope: Scope::AllNamespaces,
@@ -197,7 +197,7 @@ pub const RULES: &[Rule] = &[
         resources: &["servicecidrs"],
         names: &[],
         verbs: &["list"],
-        reason: "tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet",
+        reason: "sends members the Service CIDRs, so that they block packets to Services that they do not know yet",
     },
     Rule {
         // Node addresses are needed for kubelet probes even if only some namespaces are watched.
@@ -206,7 +206,7 @@ pub const RULES: &[Rule] = &[
         resources: &["nodes"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "tells members the addresses of node ports, and those from which their own node probes them",
+        reason: "sends members the node addresses for node ports and the source addresses of kubelet probes",
     },
     Rule {
         scope: Scope::Cluster,
@@ -222,7 +222,7 @@ pub const RULES: &[Rule] = &[
         resources: &["certificatesigningrequests"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "sees requests for certificates of gateways and VMs",
+        reason: "watches certificate requests from gateways and VMs",
     },
     Rule {
         scope: Scope::Cluster,
@@ -233,7 +233,7 @@ pub const RULES: &[Rule] = &[
         ],
         names: &[],
         verbs: &["patch"],
-        reason: "answers those that are for its own signer; the next rule leaves it no others",
+        reason: "approves, denies and signs requests for its own signer; the next rule excludes all other signers",
     },
     Rule {
         scope: Scope::Cluster,
@@ -241,7 +241,7 @@ pub const RULES: &[Rule] = &[
         resources: &["signers"],
         names: &[crds::signer::SIGNER],
         verbs: &["approve", "sign"],
-        reason: "is that signer",
+        reason: "acts as the signer of member certificates",
     },
     Rule {
         scope: Scope::Cluster,
@@ -249,7 +249,7 @@ pub const RULES: &[Rule] = &[
         resources: &["subjectaccessreviews"],
         names: &[],
         verbs: &["create"],
-        reason: "asks whether whoever made such a request may be that member",
+        reason: "checks whether the requester may obtain a certificate for the GroupMember",
     },
     Rule {
         scope: Scope::Cluster,
@@ -257,7 +257,7 @@ pub const RULES: &[Rule] = &[
         resources: &["mutatingwebhookconfigurations"],
         names: &WEBHOOK_CONFIGURATIONS,
         verbs: &["get", "patch"],
-        reason: "fills in the authority of the webhook's certificate",
+        reason: "sets the webhook's CA bundle",
     },
     Rule {
         scope: Scope::Cluster,
@@ -265,7 +265,7 @@ pub const RULES: &[Rule] = &[
         resources: &["customresourcedefinitions"],
         names: &[MEMBER_DEFINITION],
         verbs: &["get"],
-        reason: "is ready when the API server judges pods by GroupMembers, at most half a minute after they were defined",
+        reason: "delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s)",
     },
     // Permissions for the operator's own objects.
     Rule {
@@ -274,7 +274,7 @@ pub const RULES: &[Rule] = &[
         resources: &["services"],
         names: &[crate::names::ENROLMENT_SERVICE],
         verbs: &["get"],
-        reason: "tells members the address of the enrolment endpoint",
+        reason: "gives members the address of the enrolment endpoint",
     },
     Rule {
         scope: Scope::Own,
@@ -282,7 +282,7 @@ pub const RULES: &[Rule] = &[
         resources: &["leases"],
         names: &[],
         verbs: &["create"],
-        reason: "one replica acts",
+        reason: "creates the leader election Lease",
     },
     Rule {
         scope: Scope::Own,
@@ -290,7 +290,7 @@ pub const RULES: &[Rule] = &[
         resources: &["leases"],
         names: &[LEASE],
         verbs: &["get", "patch"],
-        reason: "one replica acts",
+        reason: "acquires and renews the leader election Lease",
     },
     Rule {
         scope: Scope::Own,
@@ -298,7 +298,7 @@ pub const RULES: &[Rule] = &[
         resources: &["secrets"],
         names: &[],
         verbs: &["get", "create", "delete"],
-        reason: "keeps the private keys of the groups' authorities and of its own endpoints",
+        reason: "stores the private keys of the groups' CAs and of its own endpoints",
     },
 ];
 

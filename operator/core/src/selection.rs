@@ -124,7 +124,7 @@ impl<'a> Selectors<'a> {
             };
             if is_gateway(member) {
                 return Err(format!(
-                    "the annotation `{}` names GroupMember `{name}`, which is that of a gateway or VM; make one for pods",
+                    "the annotation `{}` names GroupMember `{name}`, which belongs to a gateway or VM; create a separate GroupMember for pods",
                     labels::GROUP_MEMBERS,
                 ));
             }

@@ -13,7 +13,7 @@ pub struct Version(u64, u64, u64);
 
 /// An error parsing a version string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a version is three numbers with dots between")]
+#[error("invalid version: expected MAJOR.MINOR.PATCH")]
 pub struct NoVersion;
 
 impl FromStr for Version {
@@ -58,7 +58,7 @@ pub fn ahead<'a>(
         .map(|(_, member)| format!("`{}` ({})", member.name, member.version));
     let newer = first_few(newer)?;
     Some(format!(
-        "newer than key server `{}` ({}): {newer}; upgrade the key servers first, or a rekey may fail",
+        "members are newer than key server `{}` ({}): {newer}; upgrade the key servers first, or a rekey may fail",
         server.name, server.version
     ))
 }

@@ -107,7 +107,7 @@ fn missing_mirror(rule: &Rule, permits: &[Rule]) -> Option<String> {
     let there = permits.iter().any(|other| covers(other, &back));
     (!multicast && !there).then(|| {
         format!(
-            "MissingMirror: no rule encrypts what answers rule `{}`: from {}{} to {}{}",
+            "MissingMirror: no rule encrypts the return traffic of rule `{}`: from {}{} to {}{}",
             rule.name,
             back.source,
             ports(&back.source_ports),
@@ -137,7 +137,7 @@ fn summary(permits: &[Rule]) -> Option<String> {
     let worth = networks.len() >= MANY_NETWORKS && joined.len().saturating_mul(2) <= networks.len();
     worth.then(|| {
         format!(
-            "{} permit rules are for adjacent networks that {} would cover ({}); fewer, wider rules take fewer SAs",
+            "{} permit rules cover adjacent networks and could be merged into {} ({}); fewer, wider rules take fewer SAs",
             networks.len(),
             joined.len(),
             join(&joined, ", ")

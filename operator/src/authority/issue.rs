@@ -22,18 +22,18 @@ const ORGANIZATION: &str = "getvpn";
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
     /// The CSR cannot be parsed, or its signature is invalid.
-    #[error("the certificate request cannot be used: {0}")]
+    #[error("invalid certificate request: {0}")]
     Request(String),
     /// The subject alternative names of the CSR differ from the single permitted DNS name.
     #[error(
-        "the certificate request must ask for the one DNS name `{expected}` and asks for {asked}"
+        "the certificate request must contain only the DNS name `{expected}`, but contains {asked}"
     )]
     Names {
         /// The only DNS name that the CSR may contain.
         expected: String,
         asked: String,
     },
-    #[error("a certificate could not be made: {0}")]
+    #[error("cannot generate certificate: {0}")]
     Library(#[from] rcgen::Error),
 }
 
@@ -153,7 +153,7 @@ impl Authority {
         if !expected {
             return Err(IssueError::Names {
                 expected: identity.to_owned(),
-                asked: format!("{} others", asked.len()),
+                asked: format!("a different list of {} name(s)", asked.len()),
             });
         }
         let subject = Subject {
@@ -177,7 +177,7 @@ pub fn requested_name(request: &str) -> Result<String, IssueError> {
     match request.params.subject_alt_names.as_slice() {
         [SanType::DnsName(name)] => Ok(name.as_str().to_owned()),
         _ => Err(IssueError::Request(
-            "it must ask for one DNS name and nothing else".to_owned(),
+            "expected exactly one DNS name and no other subject alternative names".to_owned(),
         )),
     }
 }
@@ -236,7 +236,7 @@ mod tests {
     const IDENTITY: &str = "web-0.wan.member.getvpn";
 
     fn authority() -> Authority {
-        let (certificate, key) = Authority::generate("test", NOW).expect("authority");
+        let (certificate, key) = Authority::generate("test", NOW).expect("CA is generated");
         Authority::load(&certificate, &key).expect("usable")
     }
 

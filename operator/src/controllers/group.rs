@@ -78,7 +78,7 @@ async fn clean_up(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error>
     tracing::info!(
         namespace = own,
         group = name,
-        "the group's authorities were deleted with it"
+        "deleted the CAs of the deleted group"
     );
     Ok(Action::await_change())
 }

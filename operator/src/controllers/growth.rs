@@ -26,14 +26,14 @@ async fn look_at_all(server: &ApiServer, worker: &Arc<Worker>, count: usize) -> 
         let object: GroupMember = serde_json::from_value(object).expect("a GroupMember");
         member::reconcile(Arc::new(object), worker.clone())
             .await
-            .expect("looked after");
+            .expect("reconcile succeeds");
     }
     let requests = server.requests();
     let of = |start: &str| {
         let mut requests = requests.iter();
         requests.by_ref().filter(|it| it.starts_with(start)).count()
     };
-    let seconds = usize::try_from(begun.elapsed().as_secs()).expect("not that long");
+    let seconds = usize::try_from(begun.elapsed().as_secs()).expect("elapsed seconds fit in usize");
     let questions = of(&format!("GET {PODS}")).saturating_sub(seconds);
     (questions, of("PATCH"))
 }
@@ -61,15 +61,24 @@ async fn members_of_a_group_ask_together_and_write_only_what_changed() {
         let mut tasks = JoinSet::new();
         let worker = group::tests::worker(&server, &mut tasks).await;
         let (questions, writes) = look_at_all(&server, &worker, count).await;
-        assert!(questions <= 4, "{questions} questions for {count}");
+        assert!(
+            questions <= 4,
+            "{questions} list requests for {count} members"
+        );
         assert_eq!(writes, count);
         let context = &worker.context;
         let judged = || context.judgements.within(&context.stores, "wan");
         let judgement = judged();
         let (questions, writes) = look_at_all(&server, &worker, count).await;
-        assert!(questions <= 4, "{questions} questions for {count}");
+        assert!(
+            questions <= 4,
+            "{questions} list requests for {count} members"
+        );
         assert_eq!(writes, 0, "nothing changed");
-        assert!(Arc::ptr_eq(&judgement, &judged()), "judged once for all");
+        assert!(
+            Arc::ptr_eq(&judgement, &judged()),
+            "the validation result is reused"
+        );
         assert_eq!(worker.context.stores.members.all().len(), count);
         assert_eq!(worker.context.stores.members.all()[0].name_any(), "m-0");
     }

@@ -57,7 +57,9 @@ impl Acting {
     pub async fn finish(mut self, patience: Duration) {
         let ended = async { while self.controllers.join_next().await.is_some() {} };
         if timeout(patience, ended).await.is_err() {
-            tracing::warn!("work in progress did not finish in time; the next leader continues it");
+            tracing::warn!(
+                "reconciles did not finish before the shutdown timeout; the next leader will resume them"
+            );
         }
         self.stop().await;
     }
@@ -264,6 +266,6 @@ mod tests {
         };
         timeout(Duration::from_secs(30), acting.finish(Duration::ZERO))
             .await
-            .expect("an end");
+            .expect("finish returns");
     }
 }

@@ -62,7 +62,7 @@ impl Caller {
                 }
                 if !has_sidecar(&pod) {
                     let message =
-                        "the pod has no sidecar: no GroupMember chose it when it was created";
+                        "the pod has no sidecar: no GroupMember selected it when it was created";
                     return Err(Refused::forbidden("NotSelected", message));
                 }
                 (key, pod)
@@ -133,7 +133,8 @@ pub(super) async fn agent(enrolment: &Enrolment, headers: &HeaderMap) -> Result<
 }
 
 fn no_agent() -> Refused {
-    let message = "only the agent of its node may ask for a pod without a sidecar";
+    let message =
+        "requests for a pod without a sidecar must come from the agent on that pod's node";
     Refused::forbidden("NotItsNode", message)
 }
 
@@ -211,11 +212,11 @@ async fn review(
     let answer = judgements
         .in_turn(reviews.create(&PostParams::default(), &review))
         .await?
-        .map_err(|error| Refused::not_ready(format!("the token cannot be checked: {error}")))?;
+        .map_err(|error| Refused::not_ready(format!("TokenReview request failed: {error}")))?;
     let status = answer.status.unwrap_or_default();
     if status.authenticated != Some(true) {
         return Err(rejected(status.error.unwrap_or_else(|| {
-            "the API server does not know this token".to_owned()
+            "the API server did not authenticate this token".to_owned()
         })));
     }
     let mut audiences = status.audiences.iter().flatten();
@@ -256,12 +257,12 @@ async fn find(context: &Context, key: &PodName) -> Result<Arc<Pod>, Refused> {
     let found = pods
         .get_opt(&key.name)
         .await
-        .map_err(|error| Refused::not_ready(format!("the pod cannot be read: {error}")))?;
+        .map_err(|error| Refused::not_ready(format!("cannot read the pod: {error}")))?;
     match found {
         Some(pod) if is(&pod, key) => Ok(Arc::new(pod)),
         _ => {
             let (namespace, name) = (&key.namespace, &key.name);
-            let message = format!("the pod {namespace}/{name} of this token is gone");
+            let message = format!("the token's pod {namespace}/{name} no longer exists");
             Err(Refused::forbidden("PodGone", message))
         }
     }
@@ -338,7 +339,7 @@ mod tests {
         let addresses = operator_core::group_member::pods::addresses(&pod);
         assert_eq!(
             addresses,
-            ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("one"))
+            ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("an IP address"))
         );
         let known = with_addresses(pod.clone(), "10.9.9.9");
         assert_eq!(known, pod);

@@ -103,7 +103,7 @@ pub(super) async fn subscribe(
     // Check leadership before authenticating, so that requests that reach a follower cost no
     // TokenReview.
     let (id, events) = enrolment.feeds.open().ok_or_else(|| {
-        let message = "only the leader serves the feed; connect again";
+        let message = "only the leader serves the feed; reconnect";
         Refused::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
     })?;
     let upgrade = hyper::upgrade::on(&mut request);
@@ -137,7 +137,7 @@ pub(super) async fn subscribe(
             },
         )
         .await;
-        tracing::debug!(id, ?result, "a feed ended");
+        tracing::debug!(id, ?result, "feed stream closed");
         let _ = events.send((id, Event::Closed)).await;
     });
     let headers = [
@@ -164,7 +164,7 @@ fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscribe
             )
         }
     };
-    let refused = || Refused::forbidden("NotSelected", "the caller is no member of this group");
+    let refused = || Refused::forbidden("NotSelected", "the caller is not a member of this group");
     is_allowed.then_some(subscriber).ok_or_else(refused)
 }
 

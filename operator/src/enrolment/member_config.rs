@@ -70,7 +70,7 @@ pub(super) fn watch(
     listeners.add(Scope::Settings(namespace.to_owned()));
     if !stores.knows(namespace) {
         return Err(Refused::not_ready(
-            "the operator may not list the objects of the namespace",
+            "the operator lacks permission to list objects in this namespace",
         ));
     }
     let pod: &Pod = &caller.pod;
@@ -83,7 +83,7 @@ pub(super) fn watch(
         return Err(Refused::not_ready(match catalog.check(member) {
             Err(conflict) => conflict.to_string(),
             Ok(_) => format!(
-                "the pod cannot take part by GroupMember `{}` as it is; make it again",
+                "the pod cannot join through GroupMember `{}` with its current spec; recreate the pod",
                 member.name_any()
             ),
         }));
@@ -236,7 +236,7 @@ fn holds_another(held: &[u32], joined: &Joined<'_>, catalog: &Catalog<'_>) -> bo
 fn memberships<'a>(catalog: &Catalog<'a>, pod: &Pod) -> Result<Vec<&'a GroupMember>, Refused> {
     let message = match catalog.members.of_pod(PodLabels::of(&pod.metadata)) {
         Ok(members) if !members.is_empty() => return Ok(members),
-        Ok(_) => "no GroupMember of the namespace chooses this pod".to_owned(),
+        Ok(_) => "no GroupMember in the namespace selects this pod".to_owned(),
         Err(message) => message,
     };
     Err(Refused::forbidden("NotSelected", message))
@@ -255,14 +255,14 @@ fn group_and_host<'a>(
     // The GroupMember may have had another placement when the pod was created.
     if requires_node(group, &pod.namespace().unwrap_or_default()) && !has_member_on_node(pod) {
         return Err(Refused::not_ready(format!(
-            "GetVpnGroup `{key}` allows other namespaces only through node agents, and this pod has a sidecar; create the pod again"
+            "GetVpnGroup `{key}` allows other namespaces only through node agents, and this pod has a sidecar; recreate the pod"
         )));
     }
     if let Some(from) = &group.spec.key_servers_from {
         key.name = &from.group_ref.name;
     }
     let host = sharing::group(stores, key);
-    let missing = || Refused::not_ready(format!("there is no GetVpnGroup `{key}`"));
+    let missing = || Refused::not_ready(format!("GetVpnGroup `{key}` does not exist"));
     Ok((group, host.ok_or_else(missing)?))
 }
 
@@ -337,7 +337,7 @@ fn with_bypass_pods<'a>(
     let ends = enrolment.bypass_pods.ends(context, member, of_node);
     let mut ends = ends.ok_or_else(|| {
         Refused::not_ready(
-            "the pods that `bypassPods` names are not known yet; the member tries again",
+            "the pods selected by `bypassPods` have not been listed yet; the member will retry",
         )
     })?;
     let encrypting = taking_part(context, group);

@@ -206,13 +206,13 @@ fn may_have_certificates(
     member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
 ) -> Result<(), Refused> {
     if is_going(pod) {
-        let message = "the pod has ended or is being deleted";
+        let message = "the pod has terminated or is being deleted";
         return Err(Refused::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     if member(name).is_some_and(|member| is_gateway(&member)) {
         let message = format!(
-            "GroupMember `{name}` is that of a gateway or VM, which goes by the same name; give the pod another one"
+            "GroupMember `{name}` belongs to a gateway or VM with the same name as this pod; rename the pod"
         );
         return Err(Refused::forbidden("NameInUse", message));
     }
@@ -300,7 +300,7 @@ fn log(
                 namespace,
                 pod,
                 message = refused.message,
-                "not ready"
+                "enrolment request cannot be served yet"
             );
         }
         Some(refused) => {
@@ -403,7 +403,11 @@ mod tests {
         };
         assert_eq!(wait(&[true, true], 60), 60);
         assert_eq!(wait(&[true, false], 60), 10);
-        assert_eq!(wait(&[], 60), 10, "it has just started");
+        assert_eq!(
+            wait(&[], 60),
+            10,
+            "a member that has just started has no keys"
+        );
         assert_eq!(wait(&[false], 3), 3);
         assert_eq!(wait(&[true], 0), 1);
         assert_eq!(wait(&[true], 9_000), 300);

@@ -36,7 +36,7 @@ pub(super) fn of<'a>(
     let all = stores.namespaces.as_ref();
     if all.is_some_and(|all| all.get_global(namespace).is_none()) {
         return Err(Refused::not_ready(
-            "the labels of the namespace are not known yet; the member tries again",
+            "the labels of the namespace have not been synced yet; the member will retry",
         ));
     }
     let policies = stores.network_policies.within(namespace);

@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn only_pods_that_run_in_a_network_of_their_own_join() {
-        let joins = joining(&pod(|_| ())).expect("it runs");
+        let joins = joining(&pod(|_| ())).expect("a running pod joins");
         assert_eq!(joins.pod.to_string(), "shop/web/7");
         assert_eq!(joins.member.interfaces, ["eth0"]);
         for (part, field, value) in [

@@ -100,12 +100,12 @@ impl PodEvents {
 /// Formats the Event note for a member that has no keys for `group`.
 fn without_keys(group: &GroupReport) -> String {
     let meanwhile = if group.exposed {
-        "goes unencrypted"
+        "is sent unencrypted"
     } else {
         "is dropped"
     };
     format!(
-        "the member has no keys of group {} yet: {}; until then what the group protects {meanwhile}",
+        "the member has no keys for group {} yet: {}; until then, the group's traffic {meanwhile}",
         group.group_id, group.reason
     )
 }
@@ -145,8 +145,8 @@ mod tests {
                 ..GroupReport::default()
             })
         };
-        assert!(note(true).ends_with("what the group protects goes unencrypted"));
-        assert!(note(false).ends_with("what the group protects is dropped"));
+        assert!(note(true).ends_with("the group's traffic is sent unencrypted"));
+        assert!(note(false).ends_with("the group's traffic is dropped"));
     }
 
     #[test]
@@ -156,6 +156,9 @@ mod tests {
             let at = start + Duration::from_millis(number as u64);
             pod_events.is_news(&pod(&number.to_string()), "waits", at);
         }
-        assert_eq!(pod_events.last.lock().expect("no panic").len(), MOST);
+        assert_eq!(
+            pod_events.last.lock().expect("mutex is not poisoned").len(),
+            MOST
+        );
     }
 }

@@ -127,7 +127,9 @@ fn cluster() -> (ApiServer, String) {
             known,
         );
     }
-    let uid = placed["metadata"]["uid"].as_str().expect("made");
+    let uid = placed["metadata"]["uid"]
+        .as_str()
+        .expect("the pod has a UID");
     (server, format!("wan/placed/{uid}"))
 }
 
@@ -153,7 +155,7 @@ fn asks(who: &str) -> (Option<String>, &'static str) {
         }
         "somebody with a token that the API server does not know" => own("made-up"),
         "somebody without a token" => (None, "web-0"),
-        other => panic!("the threat model names `{other}`, whom this test does not know"),
+        other => panic!("no test case for threat model row `{other}`"),
     }
 }
 
@@ -176,7 +178,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         .expect("listed");
     let authorities = &context.authorities;
     let made = authorities.get_or_make("wan", "news").await;
-    made.expect("authorities of the group");
+    made.expect("the group's CAs are created");
     let identity = OperatorIdentity {
         name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
         authorities: Vec::new(),
@@ -197,7 +199,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
     assert!(rows.len() >= 12, "{} rows", rows.len());
     for (who, told) in rows {
         let [told] = told[..] else {
-            panic!("{who}: one answer");
+            panic!("{who}: expected exactly one result column");
         };
         let (token, name) = asks(&who);
         let identity = pod::identity(name, "wan");
@@ -220,7 +222,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         }
         let body = serde_json::to_vec(&request).expect("JSON");
         let asked = asked.body(Body::from(body)).expect("a request");
-        let answer = client.send(asked).await.expect("an answer");
+        let answer = client.send(asked).await.expect("a response");
         let status = answer.status();
         // Require a definite rejection. A 503 would not show whether the caller is authorized.
         let refusals = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];

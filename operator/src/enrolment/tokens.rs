@@ -69,7 +69,7 @@ impl Judgements {
         };
         tokio::time::timeout(PATIENCE, turn).await.map_err(|_| {
             Refused::not_ready(
-                "the token was not checked in time: the API server is slow, or too many tokens wait; try again",
+                "TokenReview timed out: the API server is slow or too many reviews are queued; retry later",
             )
         })
     }
@@ -79,7 +79,7 @@ impl Judgements {
 /// (time since the Unix epoch). The claims are not verified, so a token that passes still needs a
 /// TokenReview.
 pub(super) fn check(token: &str, now: Duration) -> Result<(), String> {
-    let claims = claims(token).ok_or("the token is not one of a service account")?;
+    let claims = claims(token).ok_or("the token is not a service account token")?;
     let audience = &claims["aud"];
     let mut several = audience.as_array().into_iter().flatten();
     if audience != TOKEN_AUDIENCE && !several.any(|one| one == TOKEN_AUDIENCE) {
@@ -87,7 +87,9 @@ pub(super) fn check(token: &str, now: Duration) -> Result<(), String> {
             "the token is not for the audience `{TOKEN_AUDIENCE}`"
         ));
     }
-    let end = claims["exp"].as_f64().ok_or("the token never expires")?;
+    let end = claims["exp"]
+        .as_f64()
+        .ok_or("the token has no `exp` claim")?;
     if end + LEEWAY.as_secs_f64() < now.as_secs_f64() {
         return Err("the token has expired".to_owned());
     }
@@ -149,7 +151,7 @@ mod tests {
             "e30.é.e30",
         ] {
             let said = check(nonsense, hour).expect_err(nonsense);
-            assert!(said.contains("not one of a service account"), "{said}");
+            assert!(said.contains("not a service account token"), "{said}");
         }
     }
 

@@ -60,7 +60,7 @@ async fn the_sealing_key_stays_or_goes_with_the_volumes_also_when_that_changes()
         let inputs = Inputs::new(&group, &[], &defaults()).expect("key servers");
         secrets.sealing(&inputs).await.expect("a sealing key");
         let key = secrets.read("wan", &names::sealing_secret("wan")).await;
-        let key = key.expect("an answer").expect("a Secret");
+        let key = key.expect("the request succeeds").expect("a Secret");
         let owners = key.metadata.owner_references;
         assert_eq!(owners.is_some(), owned, "{retention}");
     }

@@ -103,7 +103,11 @@ fn is_restricted(secret: &Secret) -> bool {
 
 fn text(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {
     let name = secret.name_any();
-    let missing = || format!("Secret `{name}` has no `{entry}`; delete it, and a new one is made");
+    let missing = || {
+        format!(
+            "Secret `{name}` has no `{entry}`; delete it so that the operator generates a new one"
+        )
+    };
     crate::authority::secret_text(secret, entry).with_context(missing)
 }
 
@@ -119,7 +123,7 @@ mod tests {
         let server = ApiServer::default();
         let secrets = Api::namespaced(server.client(), "getvpn-system");
         let first = ensure(&secrets).await.expect("made");
-        assert!(first.is_restricted, "nothing was there before");
+        assert!(first.is_restricted, "a new installation is restricted");
         assert_ne!(first.present.certificate(), first.next);
         let again = ensure(&secrets).await.expect("there");
         assert_eq!(again.present.certificate(), first.present.certificate());
@@ -128,7 +132,7 @@ mod tests {
         server.remove(PATH);
         let second = ensure(&secrets).await.expect("made");
         assert_eq!(second.present.certificate(), first.next);
-        assert_ne!(second.next, first.next, "there is always one that follows");
+        assert_ne!(second.next, first.next, "a new next CA is generated");
         assert!(second.is_restricted);
     }
 
@@ -136,7 +140,7 @@ mod tests {
     async fn an_installation_of_an_earlier_version_stays_one() {
         let server = ApiServer::default();
         let secrets = Api::namespaced(server.client(), "getvpn-system");
-        let data = generate().expect("an authority");
+        let data = generate().expect("CA is generated");
         create(&secrets, rbac::SERVING_SECRET, data, false)
             .await
             .expect("made");

@@ -29,7 +29,7 @@ fn issue() -> Issued {
     let key = KeyPair::generate().expect("a key");
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let certificate = authority.self_signed(&key).expect("an authority");
+    let certificate = authority.self_signed(&key).expect("a CA certificate");
     let issuer = Issuer::new(authority, key);
     let own = KeyPair::generate().expect("a key");
     let client = CertificateParams::new(vec!["kube-apiserver".to_owned()]).expect("a name");
@@ -58,7 +58,7 @@ async fn is_answered(made: &Made, shown: Option<&Issued>) -> bool {
 
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_slice(made.authority.as_bytes()).expect("PEM");
-    roots.add(authority).expect("an authority");
+    roots.add(authority).expect("a valid CA certificate");
     let config = ClientConfig::builder_with_provider(runtime::tls::provider())
         .with_safe_default_protocol_versions()
         .expect("versions")
@@ -105,7 +105,7 @@ async fn the_webhook_answers_whom_the_threat_model_says() {
             "the API server" => Some(&theirs),
             "somebody with a certificate of another authority" => Some(&other),
             "somebody without a certificate" => None,
-            other => panic!("the threat model names `{other}`, whom this test does not know"),
+            other => panic!("no test case for threat model row `{other}`"),
         };
         let answered = [
             is_answered(&open, shown).await,

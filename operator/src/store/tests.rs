@@ -32,7 +32,7 @@ async fn everybody_who_waits_for_the_first_list_is_woken() {
         })
         .collect();
     tokio::task::yield_now().await;
-    begin.send(()).expect("it waits");
+    begin.send(()).expect("the watch stream is waiting");
     for waiter in waiters {
         tokio::time::timeout(std::time::Duration::from_secs(60), waiter)
             .await

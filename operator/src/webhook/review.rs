@@ -130,7 +130,8 @@ impl<'de> DeserializeSeed<'de> for Reader<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         let left = self.left.get().checked_sub(1);
-        let left = left.ok_or_else(|| D::Error::custom("this is more than any pod has"))?;
+        let left =
+            left.ok_or_else(|| D::Error::custom("the AdmissionReview has too many values"))?;
         self.left.set(left);
         deserializer.deserialize_any(self)
     }
@@ -279,7 +280,7 @@ mod tests {
             .expect_err("too many")
             .to_string();
         assert!(
-            refused.starts_with("this is more than any pod has"),
+            refused.starts_with("the AdmissionReview has too many values"),
             "{refused}"
         );
     }

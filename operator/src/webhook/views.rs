@@ -111,7 +111,7 @@ impl Views {
 /// Awaits an API request for up to `LIST_TIMEOUT`, converting errors to strings.
 async fn in_time<T>(question: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
     let answer = tokio::time::timeout(PATIENCE, question).await;
-    let answer = answer.map_err(|_| "the API server did not answer in time")?;
+    let answer = answer.map_err(|_| "the API request timed out")?;
     answer.map_err(|error| error.to_string())
 }
 
@@ -144,7 +144,7 @@ mod tests {
         views.now("a", identity).await.expect("listed");
         tokio::time::sleep(PAUSE).await;
         views.now("b", identity).await.expect("listed");
-        let known = views.namespaces.lock().expect("no panic");
+        let known = views.namespaces.lock().expect("mutex is not poisoned");
         assert_eq!(known.keys().collect::<Vec<_>>(), ["b"]);
     }
 }

@@ -26,9 +26,9 @@ impl Binary {
 
     pub(super) fn no_certificate(self, file: &str) -> String {
         match self {
-            Self::PrivateKey => "holds no certificate, but a private key in DER".to_owned(),
+            Self::PrivateKey => "contains a DER private key instead of a certificate".to_owned(),
             Self::Pkcs12 => format!(
-                "is PKCS#12, not PEM; take the certificates out with `openssl pkcs12 -nokeys -in {file} -out {file}.pem`"
+                "is PKCS#12, not PEM; extract the certificates with `openssl pkcs12 -nokeys -in {file} -out {file}.pem`"
             ),
             Self::Other => format!(
                 "is DER, not PEM; convert it with `openssl x509 -inform DER -in {file} -out {file}.pem`"
@@ -39,8 +39,8 @@ impl Binary {
     pub(super) fn no_private_key(self, file: &str) -> String {
         match self {
             Self::Pkcs12 => format!(
-                "is PKCS#12, not PEM; take the key out with \
-                 `(umask 077; openssl pkcs12 -nocerts -nodes -in {file} -out {file}.pem)`"
+                "is PKCS#12, not PEM; extract the key with `(umask 077; openssl pkcs12 -nocerts \
+                 -nodes -in {file} -out {file}.pem)`"
             ),
             Self::PrivateKey | Self::Other => format!(
                 "is DER, not PEM; convert it with `(umask 077; openssl pkey -inform DER -in {file} -out {file}.pem)`"

@@ -32,7 +32,7 @@ pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
                 .filter(|(label, _)| is_label(label))
                 .ok_or_else(|| {
                     PemError(format!(
-                        "line {line} is damaged: it must be `{mark}LABEL{DASHES}`"
+                        "line {line} is malformed: expected `{mark}LABEL{DASHES}`"
                     ))
                 })?;
             open = match (open.take(), mark) {
@@ -48,7 +48,8 @@ pub(super) fn all(text: &str) -> Result<Vec<Block<'_>>, PemError> {
                 }
                 (Some(block), _) => return Err(block.endless()),
                 (None, _) => {
-                    let what = format!("line {line} ends a {label} that begins nowhere");
+                    let what =
+                        format!("line {line} has an END {label} marker without a matching BEGIN");
                     return Err(PemError(what));
                 }
             };
@@ -90,7 +91,7 @@ fn next_mark(text: &str) -> Option<(&str, &'static str, &str)> {
 fn take<'a>(open: Option<&mut Block<'a>>, text: &'a str, line: usize) -> Result<(), PemError> {
     let Some(block) = open else {
         if text.contains("BEGIN CERTIFICATE") {
-            let what = format!("line {line} is damaged: it must be `{BEGIN}CERTIFICATE{DASHES}`");
+            let what = format!("line {line} is malformed: expected `{BEGIN}CERTIFICATE{DASHES}`");
             return Err(PemError(what));
         }
         return Ok(());
@@ -103,7 +104,7 @@ fn take<'a>(open: Option<&mut Block<'a>>, text: &'a str, line: usize) -> Result<
     let is_base64 = |octet: u8| octet.is_ascii_alphanumeric() || b"+/= \t".contains(&octet);
     if !text.bytes().all(is_base64) {
         let label = block.label;
-        let what = format!("line {line} is damaged: it has a character that no {label} has");
+        let what = format!("line {line} is malformed: invalid base64 character in a {label} block");
         return Err(PemError(what));
     }
     block.base64.push(text);
@@ -114,7 +115,7 @@ impl Block<'_> {
     fn endless(&self) -> PemError {
         let Self { label, line, .. } = self;
         PemError(format!(
-            "the {label} that begins in line {line} has no end: `{END}{label}{DASHES}` is missing"
+            "the {label} block at line {line} is unterminated: `{END}{label}{DASHES}` is missing"
         ))
     }
 
@@ -139,8 +140,8 @@ impl Block<'_> {
             .ok_or_else(|| {
                 let Self { label, line, .. } = self;
                 PemError(format!(
-                    "the {label} that begins in line {line} is damaged: letters or lines are missing, or too many; copy it \
-                     again"
+                    "the {label} block at line {line} is corrupt: it has missing or extra \
+                     characters or lines; copy it again"
                 ))
             })
     }

@@ -96,31 +96,31 @@ fn what_is_lost_or_something_else_is_named() {
     let end = begin + one.lines().count() - 1;
     let key = PAIRS[0].key.serialize_pem();
     for (text, words) in [
-        (String::new(), "holds no PEM certificate"),
-        (key, "holds no PEM certificate, but a PRIVATE KEY"),
+        (String::new(), "contains no PEM certificate"),
+        (key, "contains no PEM certificate; found a PRIVATE KEY"),
         (
             format!("{two}\n{}", one.replace(middle, "")),
-            &format!("that begins in line {begin} is damaged"),
+            &format!("block at line {begin} is corrupt"),
         ),
         (
             format!("{two}\n{}", one.replace(middle, "MII…")),
-            &format!("line {} is damaged", begin + 3),
+            &format!("line {} is malformed", begin + 3),
         ),
         (
             format!("{two}\n{}", one.replace("-----B", "----- B")),
-            &format!("line {begin} is damaged"),
+            &format!("line {begin} is malformed"),
         ),
         (
             format!("{two}\n{}", one.replace("-----END", "")),
-            &format!("line {end} is damaged"),
+            &format!("line {end} is malformed"),
         ),
         (
             format!("{two}\n{}", &one[..one.len() - 30]),
-            &format!("that begins in line {begin} has no end"),
+            &format!("block at line {begin} is unterminated"),
         ),
         (
             format!("# Lab{one}\n{two}"),
-            "ends a CERTIFICATE that begins nowhere",
+            "END CERTIFICATE marker without a matching BEGIN",
         ),
         (
             one.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
@@ -159,7 +159,7 @@ fn keys_are_read_as_openssl_writes_them_and_others_are_named() {
         (legacy.as_bytes(), "openssl pkey -in a.key"),
         (current.as_bytes(), "openssl pkey -in a.key"),
         (&pkcs8, "openssl pkey -inform DER -in a.key"),
-        (pem(0).as_bytes(), "but a CERTIFICATE"),
+        (pem(0).as_bytes(), "found a CERTIFICATE"),
         (&[0x30, 3, 2, 1, 3], "openssl pkcs12 -nocerts"),
     ] {
         let error = read(octets).expect_err(words);

@@ -52,7 +52,7 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").expect("readable");
         let value = status.lines().find_map(|line| line.strip_prefix(field));
         let number = value.and_then(|value| value.split_whitespace().nth(1));
-        number.expect("a figure").parse().expect("a number")
+        number.expect("the field exists").parse().expect("a number")
     }
 
     #[test]

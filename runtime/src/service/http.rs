@@ -125,7 +125,7 @@ pub(crate) async fn serve<S, F>(
             let now = clock::now();
             if told.is_none_or(|at| now.saturating_duration_since(at) >= TELL_EVERY) {
                 told = Some(now);
-                tracing::warn!(endpoint = endpoint.name, %peer, "too many connections; closing an idle one, or one of the client with the most, or the new one");
+                tracing::warn!(endpoint = endpoint.name, %peer, "too many connections; closing an idle connection, a connection of the busiest client, or the new connection");
             }
             if room == Room::None {
                 continue;

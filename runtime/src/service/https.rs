@@ -61,7 +61,7 @@ async fn handshake(
             ));
         }
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "it did not prove itself in time".to_owned(),
+        Err(_) => "TLS handshake timed out".to_owned(),
     };
     if let Some(left_out) = refusals.admit(clock::now()) {
         tracing::info!(endpoint, %peer, error, left_out, "refused a connection");

@@ -46,7 +46,12 @@ pub async fn exchange<T: DeserializeOwned>(
         let mut reader = BufReader::new(reader);
         loop {
             let value = tokio::time::timeout(idle_timeout, read_line(&mut reader, max_bytes));
-            let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer is silent");
+            let silent = |_| {
+                io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "timed out waiting for data from the peer",
+                )
+            };
             handle(value.await.map_err(silent)??)?;
         }
     };
@@ -96,7 +101,12 @@ mod tests {
     async fn a_stream_ends_when_its_peer_closes_it_is_silent_or_sends_too_much() {
         for (input, close, values, error) in [
             ("1\n2\n3", true, vec![1, 2], "the peer closed the stream"),
-            ("1\n", false, vec![1], "the peer is silent"),
+            (
+                "1\n",
+                false,
+                vec![1],
+                "timed out waiting for data from the peer",
+            ),
             (
                 "1\n123456789\n",
                 false,

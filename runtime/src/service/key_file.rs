@@ -11,6 +11,6 @@ pub fn exposed(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     (mode & EVERYBODY_READS != 0).then(|| {
         let file = file.display();
-        format!("{file}: everybody on this machine may read this key; run `chmod 600 {file}`")
+        format!("{file}: this key file is world-readable; run `chmod 600 {file}`")
     })
 }

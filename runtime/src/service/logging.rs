@@ -58,7 +58,7 @@ pub struct LogError(String);
 pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogError> {
     let filter = EnvFilter::try_new(&arguments.log).map_err(|error| {
         LogError(format!(
-            "--log: `{}` is no level or filter: {error}; use for example `info` or `info,keyserver=debug`",
+            "--log: `{}` is not a valid level or filter: {error}; use for example `info` or `info,keyserver=debug`",
             arguments.log
         ))
     })?;
@@ -69,7 +69,7 @@ pub fn init(program: &'static str, arguments: &LogArguments) -> Result<(), LogEr
         LogFormat::Text => builder.with_ansi(false).finish().try_init(),
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
     };
-    installed.map_err(|error| LogError(format!("logging is set up already: {error}")))?;
+    installed.map_err(|error| LogError(format!("logging is already initialized: {error}")))?;
     // A tracing error must not abort startup, which would leave a member without its firewall
     // rules.
     if let Err(error) = traces::begin(program, arguments.collector()) {
@@ -89,7 +89,7 @@ mod tests {
             log_format: LogFormat::Text,
             traces_endpoint: None,
         };
-        let error = init("keyserver", &arguments).expect_err("`loud` is no level");
+        let error = init("keyserver", &arguments).expect_err("`loud` is not a log level");
         assert!(error.to_string().contains("`keyserver=loud`"));
         assert!(error.to_string().contains("use for example"));
     }

@@ -5,7 +5,7 @@
 //! [`ZeroizingAllocator`] as the global allocator, those copies are erased too. The cost is one
 //! write per freed byte.
 
-#![allow(unsafe_code, reason = "an allocator cannot be written without")]
+#![allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe code")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 

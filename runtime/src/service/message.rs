@@ -68,7 +68,7 @@ pub struct Counts(pub &'static [&'static Message]);
 
 impl Collector for Counts {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Events by the code that their lines in the log have";
+        let help = "Events, by their code in the log";
         let mut metric = encoder.encode_descriptor("events", help, None, MetricType::Counter)?;
         for message in self.0 {
             let count = ConstCounter::new(message.told.0.load(Ordering::Relaxed));
@@ -139,7 +139,7 @@ macro_rules! tell {
 #[cfg(test)]
 #[allow(
     unreachable_pub,
-    reason = "the list of a program is public, that of a test has no use for it"
+    reason = "`messages!` generates public statics, which tests do not export"
 )]
 mod tests {
     use std::io::{Read as _, Seek as _};
@@ -153,7 +153,7 @@ mod tests {
         OPENED {
             code: "opened",
             severity: Severity::Warning,
-            text: "somebody opened the door",
+            text: "the door was opened",
             advice: "Close it.",
             cisco: "",
             kubernetes: "",
@@ -193,7 +193,7 @@ mod tests {
         file.rewind().expect("the beginning");
         file.read_to_string(&mut lines).expect("lines");
         assert_eq!(lines.lines().count(), 1, "{lines}");
-        let words = "somebody opened the door code=\"opened\" side=\"front\" steps=3\n";
+        let words = "the door was opened code=\"opened\" side=\"front\" steps=3\n";
         assert!(
             lines.contains(" WARN ") && lines.ends_with(words),
             "{lines}"

@@ -48,7 +48,7 @@ async fn tell(socket: UnixDatagram, health: Health) {
         };
         let message = format!("{first}STATUS={status}");
         if let Err(error) = socket.send(message.as_bytes()).await {
-            tracing::warn!(%error, "cannot notify the service manager any more");
+            tracing::warn!(%error, "cannot notify the service manager; stopping status updates");
             return;
         }
         first = "";

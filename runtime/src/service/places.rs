@@ -226,7 +226,11 @@ mod tests {
         let mut tasks = JoinSet::new();
         let busy = [(2, true), (3, true), (3, true), (3, true)];
         let places = places(&mut tasks, &busy);
-        assert_eq!(places.make_room(address(3)), Room::None, "it has the most");
+        assert_eq!(
+            places.make_room(address(3)),
+            Room::None,
+            "this address already has the most connections"
+        );
         assert_eq!(places.make_room(address(4)), Room::Made);
         assert_eq!(left(&places), [2, 3, 3].map(address));
         assert_eq!(places.make_room(address(4)), Room::Free);
@@ -252,9 +256,12 @@ mod tests {
         assert!(places.hold(&visits[0], 40));
         assert!(places.hold(&visits[1], 20));
         assert!(places.hold(&visits[2], 40));
-        assert!(places.hold(&visits[0], 5), "another one makes room");
+        assert!(places.hold(&visits[0], 5), "another request is evicted");
         assert_eq!(left(&places), [2, 3].map(address));
-        assert!(!places.hold(&visits[0], 50), "it is the largest itself");
+        assert!(
+            !places.hold(&visits[0], 50),
+            "this request is now the largest"
+        );
         places.release(&visits[0]);
         assert_eq!(places.octets.load(Ordering::Relaxed), 20);
     }

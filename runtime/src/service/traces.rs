@@ -140,7 +140,7 @@ impl Traces {
             Some("http" | "https")
         ) {
             // Omit the address from the error, because it may contain a password.
-            let advice = "the collector's address is no URL; name one such as `http://collector.example:4318`";
+            let advice = "the trace collector address is not an HTTP(S) URL; use a URL such as `http://collector.example:4318`";
             return Err(advice.to_owned());
         }
         let exporter = SpanExporter::builder()

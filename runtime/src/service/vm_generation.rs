@@ -56,5 +56,5 @@ fn subscribe() -> io::Result<TokioSocket> {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "snapshots and clones of this machine are detected late");
+    tracing::warn!(%error, "cannot receive kernel uevents; snapshots and clones of this machine are detected late");
 }

@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn what_a_program_says_is_answered_and_its_failure_is_told() {
         assert_eq!(run(&mut shell("echo done")).expect("a shell"), "done\n");
-        let answer = run_with_input(&mut shell("tr a b"), "aha").expect("it reads");
+        let answer = run_with_input(&mut shell("tr a b"), "aha").expect("tr should succeed");
         assert_eq!(answer, "bhb");
         let error = run(&mut shell("echo why >&2; exit 3")).expect_err("3");
         assert!(error.to_string().contains("why"), "{error}");
@@ -189,7 +189,8 @@ mod tests {
         // The background `sleep` inherits the output pipes, so the reader threads finish only if it
         // is killed too.
         let late = || (begun.elapsed() > Duration::from_millis(50)).then(|| "late".to_owned());
-        let error = run_while(&mut shell("sleep 600 & wait"), late).expect_err("too long");
+        let error = run_while(&mut shell("sleep 600 & wait"), late)
+            .expect_err("the command should be cancelled");
         assert!(error.to_string().contains("late"), "{error}");
         assert!(begun.elapsed() < Duration::from_secs(60));
     }

@@ -35,7 +35,7 @@ pub enum Error {
     /// The command was killed before it finished.
     #[error("`{command}` was stopped: {reason}")]
     Stopped { command: String, reason: String },
-    #[error("process {pid} still runs after {} s", after.as_secs())]
+    #[error("process {pid} is still running after {} s", after.as_secs())]
     Remains { pid: i32, after: Duration },
     #[error("cannot send {signal} to process {pid}: {source}")]
     Signal {

@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn a_process_id_that_now_belongs_to_another_process_is_not_signalled() {
         let mut child = Command::new("sleep").arg("60").spawn().expect("sleep");
-        let right = ProcessRecord::of(child.id().cast_signed()).expect("it runs");
+        let right =
+            ProcessRecord::of(child.id().cast_signed()).expect("the child should be running");
         let wrong = ProcessRecord {
             start_time: right.start_time + 1,
             ..right
@@ -202,7 +203,7 @@ mod tests {
         assert!(right.is_alive());
         right.signal(Signal::SIGKILL).expect("killed");
         let limit = Duration::from_secs(60);
-        right.wait_gone(limit).expect("it ends");
+        right.wait_gone(limit).expect("the child should exit");
         let _ = child.wait();
     }
 }

@@ -52,7 +52,7 @@ impl Admin {
     /// Reads the lab's administrator credentials.
     pub fn new(lab: &LabName) -> Result<Self, LabError> {
         let tls = tls::client(&credentials(lab)).map_err(|error| LabError::Provision {
-            what: "a connection of the administrator".to_owned(),
+            what: "the admin client's TLS configuration".to_owned(),
             message: error.to_string(),
         })?;
         Ok(Self {
@@ -128,7 +128,7 @@ impl Admin {
             .collect();
         if running.is_empty() {
             return Err(LabError::Usage(format!(
-                "no key server of group `{group}` runs: start them with `lab heal`"
+                "no key server of group `{group}` is running: start them with `lab heal`"
             )));
         }
         wait::until("a primary key server", ELECTION_LIMIT, || {

@@ -93,7 +93,7 @@ pub fn apply(
         progress.done("added");
     }
     if !changed.is_empty() {
-        progress.begin("members with another configuration");
+        progress.begin("members with a changed configuration");
         for (member, text) in &changed {
             write_private(&lab.node(member)?.configuration, text.as_bytes())?;
             node_control::kill(lab, member, false)?;
@@ -102,7 +102,7 @@ pub fn apply(
             node_control::wait_serving(lab, member, LIMIT)?;
         }
         let names: Vec<&str> = changed.iter().map(|(member, _)| member.as_str()).collect();
-        progress.done(&format!("started again: {}", names.join(", ")));
+        progress.done(&format!("restarted: {}", names.join(", ")));
     }
     progress.begin("members");
     wait::until("the members to have the new policy", LIMIT, || {
@@ -110,7 +110,10 @@ pub fn apply(
             .members()
             .find(|node| node.is_running() && !follows(node, &revisions));
         Ok(match behind {
-            Some(node) => Look::NotYet(format!("{} has another", node.name)),
+            Some(node) => Look::NotYet(format!(
+                "{} still has a different policy revision",
+                node.name
+            )),
             None => Look::Done(()),
         })
     })?;
@@ -138,7 +141,7 @@ fn follows(node: &Node, revisions: &[(u32, u64)]) -> bool {
 fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
     let other = |what: String| {
         Err(LabError::Usage(format!(
-            "{what}: end the lab with `kubectl getvpn lab down --name {}` and start it again",
+            "{what}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",
             lab.name
         )))
     };
@@ -158,18 +161,20 @@ fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
         let name = &node.name;
         let present = (name, node.addresses, node.priority.unwrap_or(0));
         if !planned.contains(&present) || plan.in_front_of(name) != node.behind {
-            return other(format!("{name} is gone, or has another place or priority"));
+            return other(format!(
+                "{name} was removed, or its address, gateway or priority changed"
+            ));
         }
     }
     let hosts = plan.sites.iter().filter(|site| site.has_host);
     let hosts = hosts.map(|it| (&it.name, it.addresses, plan.in_front_of(&it.name)));
     let present = lab.hosts.iter();
     if hosts.ne(present.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
-        return other("what lies behind members changed".to_owned());
+        return other("the sites behind members changed".to_owned());
     }
     let groups = plan.groups.iter().map(|group| &group.policy.name);
     if groups.ne(lab.groups.iter().map(|group| &group.policy.name)) {
-        return other("there are other groups".to_owned());
+        return other("the list of groups changed".to_owned());
     }
     Ok(())
 }
@@ -190,7 +195,7 @@ fn same_credentials(
         return Ok(());
     }
     Err(LabError::Usage(format!(
-        "{} would have to prove who it is in another way: end the lab and start it again",
+        "cannot change the identity or authentication method of {}: remove the lab and start it again",
         node.name
     )))
 }

@@ -26,7 +26,7 @@ pub fn request(node: &Node, method: &str, path: &str) -> Result<Answer, LabError
             status: response.status().as_u16(),
             body: response.into_body(),
         })
-        .map_err(|error| failed(format!("no answer on {}: {error}", socket.display())))
+        .map_err(|error| failed(format!("no response on {}: {error}", socket.display())))
 }
 
 /// Fetches a member's status. Fails with [`LabError::Control`] if there is no response or the body
@@ -35,7 +35,10 @@ pub fn status(node: &Node) -> Result<serde_json::Value, LabError> {
     let answer = request(node, "GET", "/v1/status")?;
     serde_json::from_str(&answer.body).map_err(|error| LabError::Control {
         node: node.name.clone(),
-        message: format!("status {}, and no JSON: {error}", answer.status),
+        message: format!(
+            "response with status {} is not valid JSON: {error}",
+            answer.status
+        ),
     })
 }
 

@@ -63,7 +63,7 @@ pub fn run(interfaces: &[String], ready: &Path) -> Result<(), LabError> {
             PollFd::new(ipv6.socket.as_fd(), PollFlags::POLLIN),
         ];
         poll(&mut descriptors, PollTimeout::NONE)
-            .map_err(LabError::system("wait for multicast reports"))?;
+            .map_err(LabError::system("wait for multicast routing upcalls"))?;
         for table in [&mut ipv4, &mut ipv6] {
             table
                 .answer_reports(count)

@@ -162,7 +162,7 @@ impl Lab {
             }
         }
         Err(LabError::Environment(format!(
-            "{STATE_ROOT} is removed again and again by another lab that ends; try again"
+            "cannot create the lab directory: {STATE_ROOT} was repeatedly removed by another lab's teardown; try again"
         )))
     }
 
@@ -198,7 +198,7 @@ impl Lab {
         let record: Value = serde_json::from_str(&text).map_err(malformed)?;
         if record["format"] != FORMAT {
             return Err(LabError::Environment(format!(
-                "lab `{name}` was started by another version of this program: end it with `kubectl getvpn lab down --name {name}`"
+                "lab `{name}` was started by another version of this program: remove it with `kubectl getvpn lab down --name {name}`"
             )));
         }
         let mut lab: Self = serde_json::from_value(record).map_err(malformed)?;

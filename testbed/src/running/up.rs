@@ -78,7 +78,7 @@ pub fn up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError>
         progress.failed();
         if options.keep {
             progress.line(&format!(
-                "kept  what was made; remove it with `kubectl getvpn lab down --name {name}`"
+                "kept  the partial lab; remove it with `kubectl getvpn lab down --name {name}`"
             ));
         } else {
             down::down(&name)?;
@@ -227,7 +227,7 @@ fn wait_key_servers(lab: &Lab, admin: &Admin, progress: &mut Progress) -> Result
     progress.begin("key servers");
     let all: Vec<&Node> = lab.key_servers().collect();
     let words = [
-        "the key servers to answer",
+        "the key servers to respond",
         "the key servers were starting",
         "",
     ];
@@ -259,7 +259,7 @@ fn wait_primary(
     progress.done(&format!("{} in term {}", primary.name, primary.term));
     if servers.len() == 2 {
         progress.line(&format!(
-            "note  of two key servers one votes: without {} nobody makes new keys, and traffic ends with the last one; with `replicas: 3` any of them may go",
+            "note  with two key servers only one votes: if {} fails, no new keys are generated and traffic stops when the last key expires; `replicas: 3` tolerates the loss of any one key server",
             primary.name
         ));
     }
@@ -305,19 +305,19 @@ fn wait_keys(
     progress.begin(&format!("keys of {name}"));
     let servers = servers_of(lab, group);
     let keys = wait::until("the first keys", POLICY_LIMIT, || {
-        wait::all_running(servers.iter().copied(), "the keys were being made")?;
+        wait::all_running(servers.iter().copied(), "the keys were being generated")?;
         let status = admin.attempt(&servers, PUSH_LIMIT, async |client| {
             client.group(name).await
         })?;
         Ok(match status {
             Ok(status) if status.traffic_keys.is_empty() => {
-                Look::NotYet("there are none yet".to_owned())
+                Look::NotYet("the group has no traffic keys yet".to_owned())
             }
             Ok(status) => Look::Done(status.traffic_keys.len()),
             Err(error) => Look::NotYet(runtime::causes(&error)),
         })
     })?;
-    progress.done(&format!("made: {keys} traffic keys"));
+    progress.done(&format!("generated: {keys} traffic keys"));
     Ok(())
 }
 

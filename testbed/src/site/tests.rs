@@ -67,10 +67,10 @@ fn a_site_behind_a_member_behind_another_is_reached_through_both() {
 #[test]
 fn what_cannot_be_built_is_refused_with_what_to_write() {
     for (annotations, problem) in [
-        (&[(1, "paris")][..], "`paris` is no node of this lab"),
+        (&[(1, "paris")][..], "`paris` is not a node of this lab"),
         (
             &[(1, "paris=10.1")],
-            "write for example `paris=10.101.0.0/24`",
+            "expected a value such as `paris=10.101.0.0/24`",
         ),
         (&[(1, "Paris=10.101.0.0/24")], "must begin with a name"),
         (&[(1, "paris=10.101.0.0/31")], "is too small"),
@@ -84,7 +84,7 @@ fn what_cannot_be_built_is_refused_with_what_to_write() {
             &[(1, "paris=10.101.0.0/24"), (2, "paris=10.102.0.0/24")],
             "another IPv4 network",
         ),
-        (&[(1, "m-2"), (2, "m-1")], "lies behind itself"),
+        (&[(1, "m-2"), (2, "m-1")], "is behind itself"),
     ] {
         let error = laid_out(annotations).expect_err(problem);
         assert!(error.contains(problem), "{error}");

@@ -39,7 +39,7 @@ pub enum ClientError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The request timed out. It may still take effect.
-    #[error("no answer from {address} within {seconds} s")]
+    #[error("no response from {address} within {seconds} s")]
     TimedOut {
         /// The key server's admin address.
         address: String,
@@ -55,7 +55,7 @@ pub enum ClientError {
         body: ErrorBody,
     },
     /// The response body is not the JSON expected for this endpoint.
-    #[error("answer of {address} (status {status}) cannot be read")]
+    #[error("cannot parse the response from {address} (status {status})")]
     Answer {
         /// The key server's admin address.
         address: String,

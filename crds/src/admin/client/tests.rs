@@ -32,7 +32,7 @@ async fn a_key_server_that_never_answers_is_passed_over_before_anything_is_sent(
             },
         )
         .await
-        .expect_err("nobody answers");
+        .expect_err("no key server is reachable");
     // An error for the second address shows that the client moved on after the first address timed
     // out.
     assert!(

@@ -24,11 +24,11 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
         findings.add(
             "securityAssociations",
             format!("{} entries", associations.len()),
-            format!("a group has 1 to {MAXIMUM_SECURITY_ASSOCIATIONS} security associations"),
+            format!("a group must have 1 to {MAXIMUM_SECURITY_ASSOCIATIONS} security associations"),
             if associations.is_empty() {
-                "add one"
+                "add a security association"
             } else {
-                "join some, or make another group"
+                "merge security associations, or create another group"
             },
         );
     }
@@ -40,7 +40,7 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
                 format!("{field}.name"),
                 &association.name,
                 "names must be unique in the group",
-                "rename one",
+                "rename one of the security associations",
             );
         }
         if !orders.insert(association.order) {
@@ -48,7 +48,7 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
                 format!("{field}.order"),
                 association.order,
                 "orders must be unique in the group",
-                "give one another order",
+                "choose an unused order",
             );
         }
         validate_association(group, &field, association, findings);
@@ -59,7 +59,7 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
         findings.add(
             "securityAssociations",
             format!("{permits} permit rules"),
-            format!("a group has at most {MAXIMUM_PERMITS} permit rules"),
+            format!("a group may have at most {MAXIMUM_PERMITS} permit rules"),
             "aggregate networks",
         );
     }
@@ -68,7 +68,7 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
         findings.add(
             "securityAssociations",
             format!("{entries} entries"),
-            format!("rules times their port ranges may give at most {MOST_ENTRIES} entries"),
+            format!("the rules may expand to at most {MOST_ENTRIES} entries (one per pair of port ranges)"),
             "use fewer port ranges",
         );
     }
@@ -84,7 +84,7 @@ fn validate_association(
         findings.add(
             format!("{field}.name"),
             &association.name,
-            "it must start with a letter and hold at most 63 lower-case letters, digits and '-'",
+            "it must start with a letter and contain at most 63 lower-case letters, digits and '-'",
             "rename the security association",
         );
     }
@@ -125,8 +125,8 @@ fn validate_association(
         findings.add(
             format!("{field}.rules"),
             format!("{} rules", association.rules.len()),
-            format!("a security association has 1 to {MOST_RULES} rules"),
-            "add or split",
+            format!("a security association must have 1 to {MOST_RULES} rules"),
+            "add a rule, or split the security association",
         );
     } else if association
         .rules
@@ -148,7 +148,7 @@ fn validate_association(
                 format!("{field}.name"),
                 &rule.name,
                 "rule names must be unique",
-                "rename one",
+                "rename one of the rules",
             );
         }
         validate_rule(&field, rule, findings);
@@ -200,7 +200,7 @@ fn validate_rule(field: &str, rule: &Rule, findings: &mut Findings) {
                 format!("{field}.{end}"),
                 format!("{} ranges", ports.len()),
                 format!("at most {MAXIMUM_PORT_RANGES} ranges"),
-                "join ranges",
+                "merge port ranges",
             );
         }
         for (low, high) in ports {
@@ -208,8 +208,8 @@ fn validate_rule(field: &str, rule: &Rule, findings: &mut Findings) {
                 findings.add(
                     format!("{field}.{end}"),
                     format!("{low}-{high}"),
-                    "a range starts at its lower end",
-                    "swap the ends",
+                    "the first port of a range must not exceed the last",
+                    "swap the two ports",
                 );
             }
         }

@@ -16,7 +16,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             findings.add(
                 format!("securityAssociations[{index}].encryption"),
                 format!("{:?}", association.encryption),
-                "only routers have AES-CBC, so the group must admit nothing but GDOI",
+                "AES-CBC is supported only for routers, so the group must be GDOI-only",
                 "use Aes256Gcm, or set registration.gdoi.mode to Only (in a group policy: registration.gdoi, and no registration.proposals)",
             );
         }
@@ -36,7 +36,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
         refuse(
             "prestagedKeys".to_owned(),
             group.prestaged_keys.to_string(),
-            "no key may be there before its time, since routers would use it at once",
+            "keys cannot be pre-staged, because routers would use them immediately",
             "set it to 0",
         );
     }
@@ -44,7 +44,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
         refuse(
             "rekey.signature".to_owned(),
             "Ed25519".to_owned(),
-            "it must be an RSA key that signs",
+            "rekeys must be signed with RSA",
             "use RsaPss3072",
         );
     }
@@ -54,7 +54,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             refuse(
                 field("encryption"),
                 "ChaCha20Poly1305".to_owned(),
-                "it must be an algorithm that routers have",
+                "the cipher must be supported by routers",
                 "use Aes256Gcm or Aes128Gcm",
             );
         }
@@ -62,7 +62,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             refuse(
                 field("encapsulation"),
                 "Udp".to_owned(),
-                "packets must travel as routers send them",
+                "ESP cannot be UDP-encapsulated, because routers send native ESP",
                 "set it to Raw",
             );
         }
@@ -70,7 +70,7 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             refuse(
                 field("antiReplay"),
                 "TimeBased".to_owned(),
-                "packets cannot carry their time",
+                "time-based anti-replay is not supported",
                 "use Counter or Disabled",
             );
         }
@@ -78,8 +78,8 @@ pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
             refuse(
                 field("rules"),
                 what.to_owned(),
-                "an association has one Permit rule for each IP family and no Deny rule, with one port or all on each side",
-                "make a security association of each Permit rule, and leave Deny rules to the routers",
+                "a security association may have only one Permit rule per IP family and no Deny rule, and each side must match one port or all ports",
+                "create one security association per Permit rule, and configure Deny rules on the routers",
             );
         }
     }

@@ -21,7 +21,7 @@ fn policy() -> GroupPolicy {
 fn complaint(change: impl FnOnce(&mut GroupPolicy)) -> String {
     let mut policy = policy();
     change(&mut policy);
-    let errors = policy.validate().expect_err("a broken rule");
+    let errors = policy.validate().expect_err("the policy should be invalid");
     assert_eq!(errors.len(), 1, "{errors:?}");
     errors[0].to_string()
 }
@@ -37,8 +37,8 @@ fn a_policy_needs_little_and_its_defaults_are_valid() {
 fn each_broken_rule_names_field_value_rule_and_remedy() {
     assert_eq!(
         complaint(|policy| policy.name = "Branch".to_owned()),
-        "name is Branch: it must start with a letter and hold at most 49 lower-case letters, digits and '-'; \
-         rename the group"
+        "name is Branch: it must start with a letter and contain at most 49 lower-case letters, \
+         digits and '-'; rename the group"
     );
     assert_eq!(
         complaint(|policy| policy.group_id = u32::MAX),
@@ -73,7 +73,7 @@ fn each_broken_rule_names_field_value_rule_and_remedy() {
     );
     assert_eq!(
         complaint(|policy| policy.security_associations.clear()),
-        "securityAssociations is 0 entries: a group has 1 to 100 security associations; add one"
+        "securityAssociations is 0 entries: a group must have 1 to 100 security associations; add a security association"
     );
 }
 

@@ -102,7 +102,7 @@ pub struct KeyServerService {
     /// Must be 4500.
     #[serde(default = "int::<4500>")]
     #[schemars(range(min = 1, max = 65535))]
-    #[x_kube(validation = ("self == 4500", "must be 4500; members use no other port through address translation"))]
+    #[x_kube(validation = ("self == 4500", "must be 4500; members use only this port for NAT traversal"))]
     pub nat_traversal_port: i32,
     /// Annotations added to the Service, for example for a cloud's load balancer.
     #[serde(default, skip_serializing_if = "StringMap::is_empty")]

@@ -37,7 +37,7 @@ pub use status::*;
     cel,
     status = "GetVpnGroupStatus",
     derive = "PartialEq",
-    doc = "A GetVpnGroup is a group of members that encrypt traffic among themselves with shared keys, and the key servers that register them and hand out the keys.",
+    doc = "A GetVpnGroup is a group of members that encrypt traffic among themselves with shared keys, and the key servers that register them and distribute the keys.",
     scale(
         spec_replicas_path = ".spec.keyServers.replicas",
         status_replicas_path = ".status.keyServers.replicas",
@@ -55,18 +55,18 @@ pub use status::*;
             (has(self.status) && has(self.status.conditions) && \
             self.status.conditions.exists(one, one.type == 'Stalled' && one.reason == 'StorageRejected'))")
         .message("may not be decreased; volumes cannot shrink").field_path(".spec.keyServers.storage.size"),
-    printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status", description = "Whether everything about the group is in order"),
-    printcolumn(name = "KeyServers", type_ = "string", json_path = ".status.keyServers.summary", description = "Key servers ready, of those asked for"),
-    printcolumn(name = "Primary", type_ = "string", json_path = ".status.keyServers.primary", description = "Key server that makes the keys"),
-    printcolumn(name = "Members", type_ = "string", json_path = ".status.members.summary", description = "Members registered, of those expected"),
-    printcolumn(name = "Direction", type_ = "string", json_path = ".spec.direction", description = "Whether members may send"),
+    printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status", description = "Whether the group is fully operational"),
+    printcolumn(name = "KeyServers", type_ = "string", json_path = ".status.keyServers.summary", description = "Ready and desired key servers"),
+    printcolumn(name = "Primary", type_ = "string", json_path = ".status.keyServers.primary", description = "Key server that generates the keys"),
+    printcolumn(name = "Members", type_ = "string", json_path = ".status.members.summary", description = "Registered and expected members"),
+    printcolumn(name = "Direction", type_ = "string", json_path = ".spec.direction", description = "Whether members send encrypted traffic"),
     printcolumn(name = "Last-Rekey", type_ = "date", json_path = ".status.keys.lastRekeyTime", description = "Time since the last rekey"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp", description = "Time since the object was created"),
-    printcolumn(name = "ID", type_ = "integer", json_path = ".spec.groupID", description = "Number of the group on the wire", priority = 1),
-    printcolumn(name = "Transport", type_ = "string", json_path = ".spec.rekey.transport", description = "How rekeys reach the members", priority = 1),
+    printcolumn(name = "ID", type_ = "integer", json_path = ".spec.groupID", description = "Group ID used on the wire", priority = 1),
+    printcolumn(name = "Transport", type_ = "string", json_path = ".spec.rekey.transport", description = "Transport of rekey messages", priority = 1),
     printcolumn(name = "SAs", type_ = "integer", json_path = ".status.policy.securityAssociations", description = "Security associations every member holds", priority = 1),
-    printcolumn(name = "Epoch", type_ = "integer", json_path = ".status.keys.epoch", description = "Number of the current generation of keys", priority = 1),
-    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", description = "Why the group is ready or not", priority = 1),
+    printcolumn(name = "Epoch", type_ = "integer", json_path = ".status.keys.epoch", description = "Current key epoch", priority = 1),
+    printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", description = "Reason of the Ready condition", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -96,7 +96,7 @@ pub use status::*;
         .message("`authentication.mode` must be 'PreSharedKey' when `externalKeyServers` is set")
         .field_path(".authentication.mode"),
     validation = Rule::new("has(self.externalKeyServers) == has(oldSelf.externalKeyServers)")
-        .message("may not be added to a group that exists, nor removed from it; create the group again under a new name")
+        .message("may not be added to or removed from an existing group; recreate the group under a new name")
         .field_path(".externalKeyServers"),
     validation = Rule::new("!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'")
         .message("`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set")
@@ -104,7 +104,7 @@ pub use status::*;
     // Switching an existing group to another group's key servers would leave its own StatefulSet
     // running forever.
     validation = Rule::new("has(self.keyServersFrom) == has(oldSelf.keyServersFrom)")
-        .message("may not be added to a group that exists, nor removed from it; create the group again under a new name")
+        .message("may not be added to or removed from an existing group; recreate the group under a new name")
         .field_path(".keyServersFrom"),
     validation = Rule::new("!has(self.authorization.hostnames) || self.identity == 'Hostname'")
         .message("`identity` must be 'Hostname' when `authorization.hostnames` is set")

@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 
 fn number<Number: std::str::FromStr>(text: &str) -> io::Result<Number> {
     text.parse()
-        .map_err(|_| io::Error::other(format!("`{text}` is not a number of the right size")))
+        .map_err(|_| io::Error::other(format!("`{text}` is malformed or out of range")))
 }
 
 fn address_of(place: &str) -> io::Result<SocketAddr> {
@@ -282,7 +282,7 @@ fn get(to: &str) -> io::Result<String> {
     stream.read_to_string(&mut text)?;
     match text.split_once("\r\n\r\n") {
         Some((head, body)) if head.contains(" 200 ") => Ok(body.to_owned()),
-        _ => Err(io::Error::other("no answer with status 200")),
+        _ => Err(io::Error::other("no HTTP response with status 200")),
     }
 }
 

@@ -63,7 +63,10 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
     for (node, token) in population.tokens.iter().enumerate() {
         let directory = tempfile::tempdir()?;
         std::fs::write(directory.path().join(crds::pod::TOKEN_FILE), token)?;
-        for (name, text) in files["data"].as_object().context("no data")? {
+        for (name, text) in files["data"]
+            .as_object()
+            .context("the enrolment ConfigMap has no data")?
+        {
             std::fs::write(
                 directory.path().join(name),
                 text.as_str().unwrap_or_default(),

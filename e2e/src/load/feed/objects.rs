@@ -104,7 +104,9 @@ async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
 
 /// Creates an object unless it exists, and returns it.
 async fn create(client: &Client, collection: Request, object: Value) -> Result<Value> {
-    let name = object["metadata"]["name"].as_str().context("no name")?;
+    let name = object["metadata"]["name"]
+        .as_str()
+        .context("object has no metadata.name")?;
     retry(async || {
         if let Ok(existing) = client
             .request(collection.get(name, &Default::default())?)
@@ -168,7 +170,7 @@ async fn create_node(client: &Client, number: u32) -> Result<String> {
     let response: Value = client.request(request).await?;
     Ok(response["status"]["token"]
         .as_str()
-        .context("no token")?
+        .context("the TokenRequest response has no token")?
         .to_owned())
 }
 
@@ -204,7 +206,7 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<P
         }
         let uid = object["metadata"]["uid"]
             .as_str()
-            .context("no UID")?
+            .context("pod has no UID")?
             .to_owned();
         let name = PodName {
             namespace: namespace.clone(),

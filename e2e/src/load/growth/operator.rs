@@ -96,7 +96,7 @@ fn operators(cluster: &Cluster) -> Result<Vec<u32>> {
     let pods = cluster.operators()?;
     let ids = pods.iter().map(|pod| {
         let id = pod_process(pod, Some("operator"))?;
-        u32::try_from(id).context("a process")
+        u32::try_from(id).context("PID is negative")
     });
     ids.collect()
 }
@@ -105,7 +105,7 @@ fn operators(cluster: &Cluster) -> Result<Vec<u32>> {
 fn settled(usage: &impl Fn() -> Result<Usage>) -> Result<()> {
     let step = Duration::from_secs(3);
     let mut before = usage()?.processor;
-    Cluster::wait_for("the operators to be done", LIMIT, || {
+    Cluster::wait_for("the operators to become idle", LIMIT, || {
         std::thread::sleep(step);
         let now = usage()?.processor;
         let used = now - std::mem::replace(&mut before, now);

@@ -41,7 +41,10 @@ impl World {
                 self.sites[0].restart(FailureMode::FailClosed, self.now);
                 while self.sites[0].sealing_spi(self.now).is_none() {
                     if self.now > began + SERVED {
-                        return Err((Rule::Converges, "site 0 gets no keys".to_owned()));
+                        return Err((
+                            Rule::Converges,
+                            "site 0 did not get keys after restarting".to_owned(),
+                        ));
                     }
                     self.run_until(self.now + Duration::from_millis(100))?;
                 }
@@ -66,7 +69,10 @@ impl World {
                 // From here on every packet must arrive.
                 self.quiet = true;
                 if !self.ask(AdminRequest::PutGroup(Box::new(policy))) {
-                    return Err((Rule::Converges, "nobody takes the policy".to_owned()));
+                    return Err((
+                        Rule::Converges,
+                        "no primary accepted the policy update".to_owned(),
+                    ));
                 }
                 let asked = self.now;
                 self.run_until(self.now + HEALED)?;

@@ -61,7 +61,9 @@ impl World {
         self.run_until(self.now + SERVED)?;
         let served = self.sites[4].sealing_spi(self.now);
         if served.is_none() || served != self.sites[3].sealing_spi(self.now) {
-            let how = format!("site 4 started again in an outage and sends with {served:?}");
+            let how = format!(
+                "site 4 restarted during the outage and has a missing or wrong outbound SPI: {served:?}"
+            );
             return Err((Rule::Converges, how));
         }
         while self.now < end {
@@ -98,14 +100,19 @@ impl World {
             let server = &self.servers[*one];
             if *server.core.role() != Role::NoQuorum || server.applied != *applied {
                 let role = server.core.role();
-                let how = format!("key server {one} has no quorum, and acts as {role:?}");
+                let how = format!(
+                    "key server {one} has no quorum but applied entries or kept its role (role: {role:?})"
+                );
                 return Err((Rule::KeyCommitted, how));
             }
         }
         let leads = |server: &&Server| server.up && *server.core.role() == Role::Primary;
         match self.servers.iter().filter(leads).count() {
             0 | 1 => Ok(()),
-            several => Err((Rule::OneOutcome, format!("{several} key servers lead"))),
+            several => Err((
+                Rule::OneOutcome,
+                format!("{several} key servers are primary at the same time"),
+            )),
         }
     }
 }

@@ -275,7 +275,7 @@ fn keys(plane: &DataPlane, now: Instant) -> String {
     let keys = plane.associations.iter().map(|sa| {
         let times = [sa.activate_at, sa.stop_sending_at, sa.delete_at];
         let (spi, [from, until, gone]) = (sa.spi.0, times.map(from_now));
-        format!("{spi:08x} from {from:.1} until {until:.1}, gone {gone:.1}")
+        format!("{spi:08x} from {from:.1} until {until:.1}, deleted at {gone:.1}")
     });
     keys.collect::<Vec<_>>().join("; ")
 }

@@ -65,7 +65,7 @@ impl World {
             }
             Err(DropReason::Replayed) => self.seen.replays_refused += 1,
             Err(reason) => {
-                self.say(|| format!("site {to} refuses a packet of site {from}: {reason:?}"));
+                self.say(|| format!("site {to} dropped a packet from site {from}: {reason:?}"));
             }
         }
         if let Some((spi, source, destination)) = self.sites[to].unknown.take()

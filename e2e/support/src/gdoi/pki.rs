@@ -50,7 +50,7 @@ impl Authority {
         key: &KeyPair,
     ) -> Credentials {
         let key = key.serialized_der();
-        let anchors = TrustAnchors::new([self.0.der().to_vec()]).expect("an authority");
+        let anchors = TrustAnchors::new([self.0.der().to_vec()]).expect("a CA certificate");
         let own = CertificateCredentials {
             chain: vec![certificate.der().to_vec()],
             signer: Arc::new(PrivateKey::from_pkcs8(key).expect("a key")),

@@ -97,7 +97,7 @@ fn rekeys_under_traffic_lose_nothing() {
     assert_eq!(
         rig.registrations().expect("status"),
         registrations,
-        "nobody registered again"
+        "no member should have registered again"
     );
 }
 
@@ -129,7 +129,11 @@ impl Loss {
 }
 
 fn signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
-    let process = rig.lab.node(name)?.process.context("it was started")?;
+    let process = rig
+        .lab
+        .node(name)?
+        .process
+        .context("the node has no running process")?;
     Ok(process.signal(signal)?)
 }
 
@@ -159,7 +163,7 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
                 .is_ok_and(|status| status.role == ServerRole::Primary)
                 .then_some(()))
         })
-        .expect("the highest priority of the others");
+        .expect("the survivor with the highest priority becomes primary");
         times.push(started.elapsed());
         println!(
             "{lost} {loss:?}: {} leads after {:?}",
@@ -167,7 +171,7 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
             started.elapsed()
         );
         let accepted = rig.rekey_and_wait(&RekeyRequest::default());
-        accepted.expect("it rekeys, and every member takes the key");
+        accepted.expect("every member accepts a rekey from the new primary");
         loss.end(&mut rig, &lost).expect("heal");
     }
     let report = traffic.stop().expect("traffic");
@@ -192,7 +196,7 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
     assert_eq!(
         rig.registrations().expect("status"),
         registrations,
-        "nobody registered again"
+        "no member should have registered again"
     );
 }
 
@@ -263,8 +267,12 @@ fn an_evicted_member_decrypts_nothing_new_and_the_others_lose_nothing() {
     println!("new key after {switched:?}; the evicted member: {left:?}; others: {report:?}");
     assert!(
         left.received < sent + 50,
-        "the evicted member opened packets after the switch, before which {sent} were sent: {left:?}"
+        "the evicted member decrypted packets after the key switch ({sent} were sent before it): {left:?}"
     );
     assert_eq!(report.lost(), 0, "{report:?}");
-    assert_eq!(others(), registrations, "nobody else registered again");
+    assert_eq!(
+        others(),
+        registrations,
+        "no other member should have registered again"
+    );
 }

@@ -67,7 +67,7 @@ fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
     // ESP packets keep the original addresses, so routers choose the same path as for plaintext.
     assert!(
         direct.count() >= 2 * ECHOES,
-        "an ESP packet for each echo and each answer"
+        "expected an ESP packet for each echo request and reply"
     );
 
     for name in ["m-1", "m-2"] {
@@ -82,8 +82,14 @@ fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
 
     println!("encrypted {encrypted:?}, in clear {clear:?}");
     // Routers decrement only the outer TTL, so the inner TTL shows only hops added by the members.
-    assert_eq!(encrypted.time_to_live, 64, "hops at the members");
+    assert_eq!(
+        encrypted.time_to_live, 64,
+        "members must not decrement the TTL"
+    );
     assert_eq!(clear.time_to_live, 63, "the lab's core is one hop");
     let added = encrypted.median.saturating_sub(clear.median) / 2;
-    assert!(added < BUDGET, "{added:?} added to one way");
+    assert!(
+        added < BUDGET,
+        "encryption added {added:?} of one-way latency"
+    );
 }

@@ -46,7 +46,7 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
     .expect("traffic");
     // Once the last key expires, packets stop arriving.
     let mut with_a_key = 0;
-    Rig::wait_for("the last key to end", LIMIT, || {
+    Rig::wait_for("the last key to expire", LIMIT, || {
         let sent = traffic.sent();
         if rig.active_spi("m-1")?.is_none() {
             return Ok(Some(()));
@@ -56,28 +56,32 @@ fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops(
     })
     .expect("end");
     let sent = traffic.sent();
-    Rig::wait_for("more packets to be refused", LIMIT, || {
+    Rig::wait_for("more packets to be dropped", LIMIT, || {
         Ok((traffic.sent() > sent + 2_000).then_some(()))
     })
     .expect("traffic");
     // Poll, because sent packets may still be queued for the member.
-    Rig::wait_for("the drops to name their cause", LIMIT, || {
-        let dropped = rig.member("m-1")?["drops"]["no_security_association"].as_u64();
-        Ok((dropped >= Some(1_000)).then_some(()))
-    })
+    Rig::wait_for(
+        "drops to be counted as no_security_association",
+        LIMIT,
+        || {
+            let dropped = rig.member("m-1")?["drops"]["no_security_association"].as_u64();
+            Ok((dropped >= Some(1_000)).then_some(()))
+        },
+    )
     .expect("drops");
     let report = traffic.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
     println!("{report:?} {audit:?}");
     assert!(
         report.received < sent + 200,
-        "packets arrived after the last key ended, before which {sent} were sent: {report:?}"
+        "packets arrived after the last key expired ({sent} were sent before expiry): {report:?}"
     );
     // Allow for packets that were still queued when the key expired. One key lifetime covers more
     // than 14,000 packets.
     assert!(
         with_a_key < report.received + 3_000,
-        "packets stayed away although there was a key for {with_a_key}: {report:?}"
+        "too many of the {with_a_key} packets sent with a valid key were lost: {report:?}"
     );
     assert!(audit.is_clean(), "{audit:?}");
 }

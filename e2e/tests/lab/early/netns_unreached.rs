@@ -21,7 +21,7 @@ fn figure(rig: &Rig, member: &str, name: &str) -> u64 {
 fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
     let table = rig
         .run(member, &["cat", "/proc/net/mcfilter"])
-        .expect("the table of sources");
+        .expect("the multicast source filter table");
     let address = |word: &str| -> Option<Ipv4Addr> {
         let number = u32::from_str_radix(word.strip_prefix("0x")?, 16);
         number.ok().map(Ipv4Addr::from)
@@ -59,9 +59,11 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
     let rekeys = figure(&rig, "m-2", "rekeysAccepted");
     let watch = rig.watch().expect("capture");
     let there = rig.traffic("m-1", "m-2", 500).expect("traffic");
-    Rig::wait_for("the deaf member to register again, twice", LIMIT, || {
-        Ok((registrations("m-2") >= before[1] + 2).then_some(()))
-    })
+    Rig::wait_for(
+        "the member without multicast to register again, twice",
+        LIMIT,
+        || Ok((registrations("m-2") >= before[1] + 2).then_some(())),
+    )
     .expect("registration");
     let report = there.stop().expect("traffic");
     let audit = watch.finish().expect("capture");
@@ -70,7 +72,7 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
     assert_eq!(
         figure(&rig, "m-2", "rekeysAccepted"),
         rekeys,
-        "it hears none"
+        "m-2 must not receive any rekey"
     );
     // The example has `sources: KeyServers`.
     let key_servers: BTreeSet<Ipv4Addr> = rig
@@ -80,7 +82,11 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
         .collect();
     let address = Ipv4Addr::new(239, 192, 0, 1);
     for (name, before) in [("m-1", before[0]), ("m-3", before[2])] {
-        assert_eq!(registrations(name), before, "{name} is told by multicast");
+        assert_eq!(
+            registrations(name),
+            before,
+            "{name} must get its keys by multicast without registering again"
+        );
         assert!(figure(&rig, name, "rekeysAccepted") >= 2, "{name}");
         assert_eq!(sources_of(&rig, name, address), key_servers, "{name}");
     }
@@ -117,13 +123,13 @@ fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals
     network::join(rig.lab.lab_name(), cut()).expect("healed");
     wait_until_listed(true);
     // The member receives the registration response only after the key servers have listed it.
-    Rig::wait_for("it to know that", LIMIT, || {
+    Rig::wait_for("m-2 to complete its registration", LIMIT, || {
         Ok((figure(&rig, "m-2", "registrations") > before).then_some(()))
     })
     .expect("registered");
     // With such short timers, another member may also have been removed in the meantime. Wait for
     // it to rejoin too.
-    Rig::wait_for("every pair to talk", LIMIT, || {
+    Rig::wait_for("all members to reach each other", LIMIT, || {
         Ok((rig.ping_all()? == (6, 6)).then_some(()))
     })
     .expect("ping");

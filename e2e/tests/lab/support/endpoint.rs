@@ -110,7 +110,7 @@ pub(crate) fn run_until<E: End, T>(
         }
         assert!(
             Instant::now() < deadline,
-            "nothing of what was wanted; it said {said:?}"
+            "timed out waiting for the expected event; received {said:?}"
         );
     }
 }
@@ -120,9 +120,9 @@ fn send_all<E: End>(end: &mut E, sockets: &[UdpSocket]) {
         let socket = sockets
             .iter()
             .find(|socket| socket.local_addr().expect("bound") == transmit.local)
-            .expect("a socket of ours");
+            .expect("a socket bound to the source address");
         socket
             .send_to(&transmit.payload, transmit.remote)
-            .expect("the cable is up");
+            .expect("the link is up");
     }
 }

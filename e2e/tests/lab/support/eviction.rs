@@ -19,11 +19,15 @@ pub(crate) fn spis(rig: &Rig, member: &str) -> BTreeSet<String> {
 /// Waits until m-1 and m-2 share no key with `evicted`, then checks that they reach each other and
 /// `evicted` reaches neither.
 pub(crate) fn assert_cut_off(rig: &Rig, evicted: &str) {
-    Rig::wait_for("the keys of the evicted member to end", LIMIT, || {
-        let held = spis(rig, evicted);
-        let ended = ["m-1", "m-2"].map(|member| spis(rig, member).is_disjoint(&held));
-        Ok((ended == [true; 2]).then_some(()))
-    })
+    Rig::wait_for(
+        "the keys of the evicted member to be retired",
+        LIMIT,
+        || {
+            let held = spis(rig, evicted);
+            let ended = ["m-1", "m-2"].map(|member| spis(rig, member).is_disjoint(&held));
+            Ok((ended == [true; 2]).then_some(()))
+        },
+    )
     .expect("the eviction takes effect");
     let reaches = |from: &str, to: &str, seconds: &str| {
         let address = rig.lab.node(to).expect("node").addresses.ipv4.to_string();

@@ -17,7 +17,7 @@ pub(crate) fn run(command: &mut Command, input: &[u8]) -> Vec<u8> {
     let mut stdin = child.stdin.take().expect("piped");
     stdin.write_all(input).expect("the program reads its input");
     drop(stdin);
-    let output = child.wait_with_output().expect("the program ends");
+    let output = child.wait_with_output().expect("the process exits");
     assert!(
         output.status.success(),
         "{command:?}: {}\n{}\n{}",

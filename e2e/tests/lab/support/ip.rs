@@ -33,7 +33,7 @@ pub(crate) fn packet(source: IpAddr, destination: IpAddr, protocol: u8, payload:
             packet.extend_from_slice(&source.octets());
             packet.extend_from_slice(&destination.octets());
         }
-        _ => panic!("one family"),
+        _ => panic!("source and destination must have the same address family"),
     }
     packet.extend_from_slice(payload);
     packet

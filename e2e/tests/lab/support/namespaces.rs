@@ -19,10 +19,10 @@ pub(crate) fn inside<T: Send + 'static>(
     namespace: &str,
     action: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let file = File::open(format!("/run/netns/{namespace}")).expect("the namespace is there");
+    let file = File::open(format!("/run/netns/{namespace}")).expect("the namespace exists");
     // Use a new thread, because `setns` changes the namespace of the calling thread.
     std::thread::spawn(move || {
-        setns(file, CloneFlags::CLONE_NEWNET).expect("root may enter");
+        setns(file, CloneFlags::CLONE_NEWNET).expect("setns succeeds as root");
         action()
     })
     .join()
@@ -90,8 +90,7 @@ impl Cable {
     /// Binds a UDP socket to a specific address on the getvpn side.
     pub(crate) fn socket_at(&self, address: IpAddr, port: u16) -> UdpSocket {
         inside(&self.ours, move || {
-            UdpSocket::bind(SocketAddr::new(address, port))
-                .expect("nobody else is in the namespace")
+            UdpSocket::bind(SocketAddr::new(address, port)).expect("the port is free")
         })
     }
 }

@@ -103,7 +103,7 @@ impl Authority {
                 PrivateKey::from_pkcs8(issued.key.serialized_der()).expect("a key we can use"),
             ),
             trust_anchors: Arc::new(
-                TrustAnchors::new([self.0.der().to_vec()]).expect("an authority"),
+                TrustAnchors::new([self.0.der().to_vec()]).expect("a valid CA certificate"),
             ),
         }
     }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub(crate) fn program(name: &str) -> PathBuf {
-    let running = std::env::current_exe().expect("running program");
+    let running = std::env::current_exe().expect("the path of the test binary");
     let beside = running
         .parent()
         .and_then(Path::parent)

@@ -118,7 +118,7 @@ impl Prometheus {
             }
             Ok((last == expected).then_some(()))
         });
-        found.unwrap_or_else(|error| panic!("{error:#}: {last:?} fire"));
+        found.unwrap_or_else(|error| panic!("{error:#}: firing alerts are {last:?}"));
     }
 }
 
@@ -151,7 +151,7 @@ fn target(node: &Node, forward: &Forward) -> Value {
 fn write_targets(directory: &Path, job: &str, targets: &[Value]) {
     let next = directory.join(format!("{job}.next"));
     fs::write(&next, json!(targets).to_string()).expect("written");
-    fs::rename(next, directory.join(format!("{job}.json"))).expect("in its place");
+    fs::rename(next, directory.join(format!("{job}.json"))).expect("the targets file is replaced");
 }
 
 fn query(rig: &Rig, expression: &str) -> anyhow::Result<Vec<Value>> {
@@ -192,7 +192,7 @@ fn faster_rules() -> Value {
         let mut parts = expression.split('[');
         let mut quick = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let (range, rest) = part.split_once(']').expect("a range ends");
+            let (range, rest) = part.split_once(']').expect("a closing bracket");
             quick.push_str(&format!("[{}]{rest}", shorter(range, RANGE)));
         }
         rule["expr"] = json!(quick);
@@ -206,7 +206,7 @@ fn shorter(duration: &str, divisor: u32) -> String {
         "m" => 60,
         "h" => 3_600,
         "d" => 86_400,
-        _ => panic!("{duration}: a new unit"),
+        _ => panic!("{duration}: unsupported duration unit"),
     };
     format!(
         "{}s",

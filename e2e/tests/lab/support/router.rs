@@ -33,7 +33,7 @@ impl Place {
         let node = rig.lab.node(member).expect("a member");
         rig.kill(member).expect("killed");
         rig.run(member, &["nft", "flush", "ruleset"])
-            .expect("its rules go");
+            .expect("the member's nftables rules are flushed");
         Self::known(rig, node.namespace.clone(), node.addresses.ipv4)
     }
 
@@ -43,7 +43,7 @@ impl Place {
         let entry = format!("- identity: {{ type: Address, value: {address} }}\n  key: {digits}\n");
         for node in rig.lab.key_servers() {
             let path = node.configuration.with_file_name("psk.yaml");
-            let keys = fs::read_to_string(&path).expect("keys of the others");
+            let keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
             fs::write(&path, format!("{}\n{entry}", keys.trim_end())).expect("written");
         }
         Self { namespace, address }
@@ -53,6 +53,6 @@ impl Place {
     pub(crate) fn start_router(&self, rig: &Rig, server: &str) -> Peer {
         let server = rig.lab.node(server).expect("a key server").addresses.ipv4;
         Peer::member(&self.namespace, self.address, &server.to_string(), 200, KEY)
-            .expect("it starts")
+            .expect("the GDOI peer starts")
     }
 }

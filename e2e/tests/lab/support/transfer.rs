@@ -21,13 +21,13 @@ impl Transfer {
     /// Connects from the network namespace `from` to `address` in the network namespace `to`.
     pub(crate) fn open(from: &str, to: &str, address: IpAddr) -> Self {
         let listener = inside(to, move || {
-            TcpListener::bind(SocketAddr::new(address, 0)).expect("its own address")
+            TcpListener::bind(SocketAddr::new(address, 0)).expect("the address is local")
         });
         let there = listener.local_addr().expect("bound");
         let from = inside(from, move || {
-            TcpStream::connect_timeout(&there, PATIENCE).expect("a way there")
+            TcpStream::connect_timeout(&there, PATIENCE).expect("the connection is established")
         });
-        let (to, _) = listener.accept().expect("the connection just made");
+        let (to, _) = listener.accept().expect("the connection is accepted");
         to.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         Self { from, to }
     }
@@ -40,8 +40,11 @@ impl Transfer {
         let sender = std::thread::spawn(move || from.write_all(&[7; CHUNK]));
         self.to
             .read_exact(&mut vec![0; CHUNK])
-            .expect("octets that go on");
-        sender.join().expect("no panic").expect("taken");
+            .expect("the whole chunk is received");
+        sender
+            .join()
+            .expect("no panic")
+            .expect("the chunk is written");
         begin.elapsed()
     }
 }

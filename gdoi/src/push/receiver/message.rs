@@ -134,12 +134,14 @@ impl Receiver {
                 (Some(known), Some(keys)) => {
                     let known = self.keks.get(known);
                     if !known.is_some_and(|known| known.kek.matches(&keys.iv_and_key)) {
-                        return Err(PushError::Content("a known KEK came with another key"));
+                        return Err(PushError::Content(
+                            "the rekey changes the key of a known KEK",
+                        ));
                     }
                     None
                 }
                 (Some(_), None) => None,
-                (None, None) => return Err(PushError::Content("a new KEK came without its key")),
+                (None, None) => return Err(PushError::Content("the new KEK has no key packet")),
                 (None, Some(keys)) => {
                     let inherited = self.keks.get(index).map(|held| &held.signature_key);
                     Some(Held::new(now, kek, keys, inherited).map_err(PushError::Content)?)

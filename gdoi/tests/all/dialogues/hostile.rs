@@ -30,7 +30,7 @@ fn no_changed_bit_in_an_encrypted_message_gets_an_answer() {
             damaged[at] ^= 0x10;
             fresh.inject_to_server(member_address(), &damaged);
             fresh.collect();
-            assert_eq!(fresh.wire.len(), before, "octet {at} of message {number}");
+            assert_eq!(fresh.wire.len(), before, "byte {at} of message {number}");
         }
         fresh.registered();
     }
@@ -114,7 +114,7 @@ fn an_error_in_clear_stops_nobody_and_explains_a_failure() {
     pair.inject_to_member(&header.write_clear(&chain).expect("fits"));
     assert!(!pair.member.is_closed());
     let initiator::Event::Failed(error) = pair.outcome() else {
-        panic!("it registered")
+        panic!("expected the registration to fail")
     };
     assert!(error.to_string().contains("NO-PROPOSAL-CHOSEN"), "{error}");
 }

@@ -53,7 +53,7 @@ fn register(config: initiator::Config, way: &Way) -> (Initiator, Option<Registra
                 asked = Some(*request);
                 server
                     .offer(handle, group::policy(), entropy)
-                    .expect("it waits");
+                    .expect("a pending registration");
             }
             Some(responder::Event::Accepted { handle, .. }) => {
                 server.deliver(handle, &group::keys(), 0).expect("it waits");

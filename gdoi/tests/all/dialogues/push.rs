@@ -77,7 +77,9 @@ fn a_rekey_brings_a_tek_once_and_copies_are_acknowledged_again() {
     assert_eq!(first.deletes.teks, [TEK]);
     assert!(!first.deletes.all_teks && !first.deletes.no_kek);
 
-    let answer = first.acknowledgement.expect("it is wanted");
+    let answer = first
+        .acknowledgement
+        .expect("the KEK policy requests acknowledgements");
     let parsed = acknowledgement::parse(&answer).expect("well-formed");
     assert_eq!((parsed.spi, parsed.sequence), (KEK, 5));
     let own = Identification::address(member_address().ip());
@@ -191,7 +193,7 @@ fn no_changed_bit_is_accepted_or_uses_up_a_number() {
         let mut damaged = datagram.clone();
         damaged[at] ^= 0x40;
         let received = member.handle(now, &damaged);
-        assert!(received.is_err(), "octet {at}: {received:?}");
+        assert!(received.is_err(), "byte {at}: {received:?}");
     }
     accepted(member.handle(now, &datagram));
 }
@@ -302,11 +304,11 @@ type Spoil = fn(&mut GroupPolicy, &mut KeyDownload);
 #[test]
 fn keys_that_do_not_fit_are_never_sent() {
     let cases: [(&str, Spoil); 5] = [
-        ("as long as its policy says", |_, keys| {
+        ("must match the TEK policy", |_, keys| {
             keys.teks[0].encryption = gikev2::Secret::new(vec![1; 20]);
         }),
-        ("without a policy", |policy, _| policy.teks.clear()),
-        ("may not have the same key", |policy, keys| {
+        ("has no matching policy", |policy, _| policy.teks.clear()),
+        ("must not have the same key", |policy, keys| {
             policy.teks.push(tek_policy(TEK));
             let encryption = keys.teks[0].encryption.duplicate();
             keys.teks.push(TekKeys {
@@ -314,11 +316,11 @@ fn keys_that_do_not_fit_are_never_sent() {
                 ..tek_keys(TEK)
             });
         }),
-        ("Sender-IDs may not come by a rekey", |_, keys| {
+        ("a rekey must not carry Sender-IDs", |_, keys| {
             keys.sender_ids = group::keys().sender_ids;
         }),
         // A member that creates one SA per policy would reuse IVs.
-        ("that of one SA TEK only", |policy, _| {
+        ("unique among the SA TEK payloads", |policy, _| {
             policy.teks.push(policy.teks[0].clone());
         }),
     ];

@@ -103,7 +103,10 @@ fn either_end_can_delete_phase_1_and_tells_the_other() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.registered();
     pair.run_for(Duration::from_secs(61));
-    assert!(pair.member.is_closed(), "it was idle");
+    assert!(
+        pair.member.is_closed(),
+        "the idle SA should have been deleted"
+    );
     assert!(matches!(
         pair.member_events[..],
         [initiator::Event::Deleted]
@@ -116,7 +119,7 @@ fn another_pre_shared_key_ends_in_silence_that_says_where_to_look() {
     member.pre_shared_key = gikev2::Secret::from_slice(b"not that one");
     let mut pair = Pair::new(member, server_config());
     let initiator::Event::Failed(error) = pair.outcome() else {
-        panic!("it registered")
+        panic!("expected the registration to fail")
     };
     assert!(error.to_string().contains("pre-shared key"), "{error}");
     let rejections = pair.rejections();
@@ -132,15 +135,15 @@ fn a_registration_without_all_keys_is_not_answered() {
             sender_ids: None,
             ..group::keys()
         }),
-        ("keys of a TEK are missing", || KeyDownload {
+        ("TEK policy has no matching key packet", || KeyDownload {
             teks: Vec::new(),
             ..group::keys()
         }),
-        ("key of the KEK is missing", || KeyDownload {
+        ("KEK policy has no matching key packet", || KeyDownload {
             kek: None,
             ..group::keys()
         }),
-        ("verifies rekeys is missing", || KeyDownload {
+        ("rekey signatures is missing", || KeyDownload {
             kek: Some(group::kek_keys(group::KEK, false)),
             ..group::keys()
         }),

@@ -20,11 +20,15 @@ fn a_bad_link_delays_registration_and_does_not_prevent_it() {
         };
         let registration = pair.registered();
         assert!(registration.keys == group::keys(), "seed {seed}");
-        assert_eq!(pair.requests.len(), 1, "seed {seed}: asked once");
-        assert_eq!(pair.accepted, [1], "seed {seed}: admitted once");
+        assert_eq!(
+            pair.requests.len(),
+            1,
+            "seed {seed}: expected one registration request"
+        );
+        assert_eq!(pair.accepted, [1], "seed {seed}: expected one admission");
         repeated += pair.wire.len() - 10;
     }
-    assert!(repeated > 30, "the link was good");
+    assert!(repeated > 30, "the link caused too few retransmissions");
 }
 
 #[test]

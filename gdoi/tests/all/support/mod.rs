@@ -162,7 +162,7 @@ impl Pair {
                 return self.member_events.remove(0);
             }
         }
-        panic!("no event of the member within 90 seconds");
+        panic!("the member emitted no event within 90 seconds");
     }
 
     /// Runs until the member is registered. Panics on any other outcome.

@@ -63,7 +63,7 @@ pub enum CertificateError {
         purpose: &'static str,
     },
     /// The certificate's public key has an unsupported type or size.
-    #[error("the key of `{subject}` is not accepted")]
+    #[error("the public key of certificate `{subject}` is not supported")]
     Key {
         /// The certificate's subject.
         subject: String,
@@ -72,7 +72,7 @@ pub enum CertificateError {
         cause: SignatureError,
     },
     /// The certificate violates the name constraints of a CA in the path.
-    #[error("`{authority}` may not vouch for a name of `{subject}` (name constraints)")]
+    #[error("certificate `{subject}` violates the name constraints of CA `{authority}`")]
     NameForbidden {
         /// The certificate's subject.
         subject: String,
@@ -96,7 +96,7 @@ pub enum CertificateError {
         problem: &'static str,
     },
     /// The certificate has an unsupported critical extension.
-    #[error("`{subject}` has a critical extension that is not understood")]
+    #[error("`{subject}` has an unsupported critical extension")]
     CriticalExtension {
         /// The certificate's subject.
         subject: String,
@@ -122,7 +122,7 @@ impl CertificateError {
 /// which does not happen for certificate validity times.
 fn moment(seconds: i64) -> String {
     let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
-        return format!("second {seconds} since 1970");
+        return format!("Unix time {seconds}");
     };
     let time = time.to_datetime();
     let (date, hour, minute) = (time.date(), time.hour(), time.minute());

@@ -167,7 +167,7 @@ pub(super) fn may_authenticate(certificate: &X509Certificate<'_>) -> Result<(), 
         }
         _ => Err(CertificateError::Purpose {
             subject: subject(certificate),
-            purpose: "sign for its holder",
+            purpose: "be used for digital signatures",
         }),
     }
 }
@@ -189,7 +189,9 @@ pub(super) fn may_issue(
         .path_len_constraint
         .is_none_or(|most| u32::try_from(below).is_ok_and(|below| below <= most));
     if !within {
-        return Err(refused("issue certificates through that many authorities"));
+        return Err(refused(
+            "issue certificates beyond its path length constraint",
+        ));
     }
     match certificate.key_usage() {
         Ok(None) => Ok(()),

@@ -13,7 +13,7 @@ use super::peer::describe;
 pub enum OwnCertificateError {
     /// The private key matches a certificate that is not first in the chain.
     #[error(
-        "the certificates are in the wrong order: put number {number}, `{subject}`, first, since the key is that of it"
+        "the certificates are in the wrong order: put number {number}, `{subject}`, first, because it matches the private key"
     )]
     Order {
         /// The subject of the certificate that matches the private key.
@@ -22,21 +22,21 @@ pub enum OwnCertificateError {
         number: usize,
     },
     /// The private key matches no certificate in the chain.
-    #[error("the key is not that of the certificate `{subject}`; replace both files")]
+    #[error("the private key does not match the certificate `{subject}`; replace both files")]
     Key {
         /// The subject of the first certificate in the chain.
         subject: String,
     },
     /// A CA certificate was configured in place of a leaf certificate.
-    #[error("the certificate is that of the authority `{subject}`; let it issue one for this host")]
+    #[error("`{subject}` is a CA certificate; use the CA to issue a certificate for this host")]
     Authority {
         /// The CA's subject.
         subject: String,
     },
     /// The certificate does not match the configured identity.
     #[error(
-        "the certificate `{subject}` does not prove the identity {identity}, but {}; get one with that name as \
-         subjectAltName, or change `identity`",
+        "the certificate `{subject}` is not valid for the identity {identity}, only for {}; get a \
+         certificate with the identity as subjectAltName, or change `identity`",
         listed(.names)
     )]
     Name {
@@ -115,7 +115,7 @@ fn listed(names: &[Identification]) -> String {
     /// Maximum number of names to list in an error message.
     const MOST: usize = 4;
     if names.is_empty() {
-        return "its subject alone".to_owned();
+        return "its subject name".to_owned();
     }
     let names: Vec<String> = names.iter().take(MOST).map(ToString::to_string).collect();
     names.join(", ")

@@ -35,7 +35,7 @@ impl RevocationList {
     ) -> Result<Self, CertificateError> {
         let Ok(([], list)) = CertificateRevocationList::from_der(der) else {
             return Err(CertificateError::RevocationList {
-                issuer: "an unknown authority".to_owned(),
+                issuer: "an unknown CA".to_owned(),
                 problem: "cannot be parsed",
             });
         };
@@ -49,7 +49,7 @@ impl RevocationList {
             .flat_map(|it| it.extensions())
             .chain(list.extensions());
         if extensions.any(|extension| extension.critical) {
-            return Err(refused("is not a complete one"));
+            return Err(refused("is not a complete CRL"));
         }
         let signed = list.tbs_cert_list.as_ref();
         let behind = content(der).and_then(|inside| inside.get(signed.len()..));
@@ -76,7 +76,7 @@ impl RevocationList {
             .peekable();
         if own.peek().is_some() {
             let key = own.find(|key| read.is_signed_by(key));
-            read.verified_by = Some(key.ok_or_else(|| refused("is not signed by it"))?);
+            read.verified_by = Some(key.ok_or_else(|| refused("is not signed by its issuer"))?);
         }
         Ok(read)
     }
@@ -114,7 +114,7 @@ pub(super) fn check_revocation(
     if own.peek().is_none() {
         return Err(CertificateError::RevocationList {
             issuer: subject(issuer),
-            problem: "is not signed by it",
+            problem: "is not signed by its issuer",
         });
     }
     if own.any(|list| list.revoked.contains(certificate.raw_serial())) {

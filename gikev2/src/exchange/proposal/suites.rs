@@ -101,8 +101,8 @@ impl fmt::Display for IkeProposal {
 /// The error returned when a string is not a valid [`IkeProposal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a proposal is AES256GCM, then SHA256, SHA384 or SHA512, then X25519MLKEM768, X25519, ECP256 or ECP384, with '-' \
-     between them"
+    "invalid IKE proposal: expected \
+     AES256GCM-<SHA256|SHA384|SHA512>-<X25519MLKEM768|X25519|ECP256|ECP384>"
 )]
 pub struct UnknownProposal;
 

@@ -55,7 +55,11 @@ fn the_additional_key_exchange_is_taken_in_whichever_place_it_is_offered() {
         answered(&[(1, ML_KEM), (1, 0), (3, ML_KEM)]),
         Some(vec![(1, 0), (3, ML_KEM)])
     );
-    assert_eq!(answered(&[(1, ML_KEM), (2, ML_KEM)]), None, "there is one");
+    assert_eq!(
+        answered(&[(1, ML_KEM), (2, ML_KEM)]),
+        None,
+        "only one additional key exchange is supported"
+    );
 }
 
 #[test]

@@ -77,10 +77,10 @@ pub enum KeyTreeError {
     #[error("leaf {0} is not in use")]
     LeafFree(u32),
     /// The tree was modified after the change was planned.
-    #[error("the change was planned for another state of the tree")]
+    #[error("the key tree was modified after the change was planned")]
     Stale,
     /// The Key IDs are exhausted. A new group epoch is needed.
-    #[error("key IDs are used up")]
+    #[error("LKH key IDs are exhausted")]
     KeyIdsExhausted,
     /// Imported nodes do not form a tree.
     #[error("the nodes do not form a tree")]

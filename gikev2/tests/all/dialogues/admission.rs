@@ -65,7 +65,7 @@ fn beyond_the_limit_newcomers_hear_nothing_and_come_through_by_their_repetitions
     pair.run_for(Duration::from_secs(3));
     let (requests, answers) = openings(&pair);
     assert!(requests > 2, "{requests}");
-    assert_eq!(answers, 1, "a cookie, and no key exchange for them");
+    assert_eq!(answers, 1, "the only response should be a cookie");
     let with_cookie = requests - 1;
     assert_eq!(
         refused(&pair, &RejectReason::RegistrationLimit),
@@ -151,7 +151,11 @@ fn a_crowd_behind_one_address_does_not_push_out_who_goes_on() {
     let mut pair = Pair::new(member_config(), server);
     let neighbour = |port| SocketAddr::new(member_address().ip(), port);
     pair.run_for(Duration::from_millis(7));
-    assert_eq!(pair.server.ike_sa_counts(), (1, 1), "the answer is sent");
+    assert_eq!(
+        pair.server.ike_sa_counts(),
+        (1, 1),
+        "IKE_SA_INIT should have been processed"
+    );
     for port in 1..=3 {
         begin(&mut pair, neighbour(port));
     }
@@ -176,7 +180,11 @@ fn a_registration_is_under_way_until_its_owner_has_answered() {
     pair.decide = Box::new(|_| crate::support::Decision::Wait);
     pair.run_for(Duration::from_secs(1));
     assert_eq!(pair.open_registrations.len(), 1);
-    assert_eq!(pair.server.ike_sa_counts(), (1, 0), "proven, not answered");
+    assert_eq!(
+        pair.server.ike_sa_counts(),
+        (1, 0),
+        "the SA should be authenticated and awaiting a decision"
+    );
     occupy(&mut pair, 1);
     pair.collect();
     assert_eq!(refused(&pair, &RejectReason::RegistrationLimit), 1);
@@ -292,7 +300,7 @@ fn what_groups_say_holds_from_the_next_registration_on() {
     assert_eq!(
         again.proposal,
         IkeProposal::DEFAULT[0],
-        "the IKE SA goes on"
+        "the existing IKE SA must keep its proposal"
     );
     let requests = &pair.open_registrations;
     assert!(requests.iter().all(|(_, it)| it.proposal == again.proposal));
@@ -324,7 +332,7 @@ fn lost_proof(pair: &mut Pair) -> Vec<u8> {
             }
         }
     }
-    panic!("no proof of the member within 200 ms");
+    panic!("no GSA_AUTH request within 200 ms");
 }
 
 #[test]
@@ -335,7 +343,7 @@ fn who_may_join_is_judged_by_the_address_that_the_keys_go_to() {
     pair.inject_to_server(elsewhere, &proof);
     pair.collect();
     assert_eq!(pair.open_registrations[0].1.remote, member_address());
-    let answer = pair.wire.last().expect("an answer");
+    let answer = pair.wire.last().expect("a response");
     assert_eq!((answer.to_server, answer.remote), (false, member_address()));
 }
 

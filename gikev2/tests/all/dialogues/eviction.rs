@@ -54,7 +54,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
     let material = &registration.rekey.as_ref().expect("a Rekey SA").1;
     assert!(
         material == &grants::rekey_material(),
-        "found through the key tree"
+        "the Rekey SA key must unwrap through the key tree"
     );
     assert_eq!(
         registration.working_key_path.key_ids().count(),
@@ -193,7 +193,8 @@ fn no_old_key_of_the_evicted_unwraps_anything() {
             .iter()
             .find(|(key_id, _)| *key_id == wrapped.kwk_id)
             .map(|(_, key)| key.duplicate());
-        let key = wrap::unwrap(&key.expect("the key below"), &wrapped.encrypted).expect("unwraps");
+        let key =
+            wrap::unwrap(&key.expect("the child node's key"), &wrapped.encrypted).expect("unwraps");
         known.push((wrapped.key_id, key));
     }
     let change = tree.plan_exclusion(&[7], &mut entropy).expect("a member");
@@ -249,7 +250,7 @@ fn the_last_member_takes_its_branch_along_and_leaves_are_reused() {
     tree.apply(&change).expect("fresh");
     assert_eq!(tree.export().count(), 0);
     assert_eq!(tree.free_leaf(), Some(0));
-    assert!(tree.next_key_id() > 10, "key IDs go on");
+    assert!(tree.next_key_id() > 10, "key IDs must not be reused");
 }
 
 #[test]

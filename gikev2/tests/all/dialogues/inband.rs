@@ -108,7 +108,11 @@ fn an_inband_rekey_gets_through_a_bad_link_once() {
         pair.link.jitter = Duration::from_millis(200);
         send(&mut pair, ike_sa, &new_key()).expect("sent");
         let again = send(&mut pair, ike_sa, &new_key());
-        assert_eq!(again, Err(InbandError::Unavailable), "one at a time");
+        assert_eq!(
+            again,
+            Err(InbandError::Unavailable),
+            "only one inband rekey may be outstanding"
+        );
         taken(&mut pair);
         pair.run_for(Duration::from_secs(60));
         let rekeyed = |event: &Event| matches!(event, Event::Rekeyed(_));
@@ -263,7 +267,7 @@ fn a_key_server_sends_no_attribute_inband_that_has_no_place_there() {
         );
     }
     assert!(sighted(&pair, false).is_empty());
-    send(&mut pair, ike_sa, &broken(|_| {})).expect("what is left is in order");
+    send(&mut pair, ike_sa, &broken(|_| {})).expect("the unmodified rekey is valid");
     assert_eq!(taken(&mut pair).data.len(), 1);
 }
 
@@ -285,7 +289,7 @@ fn without_an_answer_the_ike_sa_is_given_up_and_a_wanted_delete_waits_for_one() 
     assert!(matches!(pair.outcome(), Event::Deleted));
     assert!(
         pair.now < begun + Duration::from_secs(2),
-        "not when it is idle"
+        "the delete must not wait for the idle timeout"
     );
     assert_eq!(confirmations(&pair), 1);
     assert_eq!(pair.server.ike_sa_counts(), (0, 0));
@@ -328,7 +332,11 @@ fn an_ike_sa_that_is_needed_stays_up_whatever_else_happens_over_it() {
     assert!(pair.member.leave(now, group, false, &mut pair.entropy));
     assert!(matches!(pair.outcome(), Event::Left));
     pair.run_for(idle);
-    assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after a farewell");
+    assert_eq!(
+        pair.server.ike_sa_counts(),
+        (1, 0),
+        "after leaving the group"
+    );
 
     let refusal = responder::Refusal::RegistrationFailed;
     pair.decide = Box::new(move |_| crate::support::Decision::Refuse(refusal));
@@ -336,10 +344,14 @@ fn an_ike_sa_that_is_needed_stays_up_whatever_else_happens_over_it() {
     assert!(pair.member.register(now, parameters, &mut pair.entropy));
     assert!(matches!(pair.outcome(), Event::Refused(_)));
     pair.run_for(idle);
-    assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after a refusal");
+    assert_eq!(pair.server.ike_sa_counts(), (1, 0), "after a rejection");
 
     pair.run_for(Duration::from_secs(50));
-    assert_eq!(pair.server.ike_sa_counts(), (0, 0), "nobody needs it now");
+    assert_eq!(
+        pair.server.ike_sa_counts(),
+        (0, 0),
+        "the SA must close after the deadline"
+    );
 }
 
 #[test]

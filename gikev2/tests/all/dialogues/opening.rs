@@ -29,7 +29,7 @@ fn openings(pair: &Pair) -> Vec<&Sighting> {
 fn answer_to(pair: &Pair, source: SocketAddr) -> &Sighting {
     let mut wire = pair.wire.iter();
     wire.find(|sighting| sighting.remote == source)
-        .expect("an answer")
+        .expect("a response")
 }
 
 fn clear_notify(sighting: &Sighting, notify_type: NotifyType) -> Option<Notify> {
@@ -87,7 +87,7 @@ fn a_peer_whose_source_port_happens_to_be_4500_is_answered_as_it_asked() {
         let mut pair = Pair::new(member_config(), server_config());
         let request = opening_request(9);
         pair.inject_to_server(source, &[marker, &request].concat());
-        let answer = pair.server.poll_transmit().expect("an answer");
+        let answer = pair.server.poll_transmit().expect("a response");
         assert_eq!(answer.remote, source);
         assert!(
             answer
@@ -176,5 +176,5 @@ fn a_higher_major_version_is_told_ours() {
     let before = pair.wire.len();
     pair.inject_to_server(source, &request);
     pair.collect();
-    assert_eq!(pair.wire.len(), before, "version 1 gets silence");
+    assert_eq!(pair.wire.len(), before, "version 1 must get no response");
 }

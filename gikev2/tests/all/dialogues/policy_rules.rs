@@ -49,8 +49,8 @@ fn data(grant: &mut Grant) -> &mut DataSaPolicy {
     }
 }
 
-const TWICE: &str = "a policy has two transforms of one type";
-const FOREIGN: &str = "a policy has a transform of a type it may not have";
+const TWICE: &str = "an SA policy contains two transforms of the same type";
+const FOREIGN: &str = "an SA policy contains a transform type that is not allowed";
 
 /// Returns the error from setting up the Rekey SA of the modified grant.
 fn setup(change: impl Fn(&mut Grant) + 'static) -> &'static str {
@@ -70,7 +70,10 @@ fn the_rekey_sa_of_a_registration_has_exactly_one_gcauth() {
     let none = broken_rule(|grant| {
         rekey(grant).transforms.pop();
     });
-    assert_eq!(none, "GCAUTH belongs into registrations and nowhere else");
+    assert_eq!(
+        none,
+        "the GCAUTH transform is required in registrations and not allowed in rekeys"
+    );
     let two = broken_rule(|grant| {
         let implicit = Transform::implicit_authentication();
         rekey(grant).transforms.push(implicit);

@@ -71,7 +71,7 @@ fn a_member_without_the_vendor_id_gets_no_private_value_and_gives_none() {
     pair.decide = Box::new(|request| {
         assert!(
             !request.acknowledges,
-            "it cannot ask for what it does not know"
+            "rekey acknowledgements require the private extensions"
         );
         Decision::accept(grant(&ed25519_private_key()))
     });

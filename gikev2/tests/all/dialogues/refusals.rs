@@ -234,7 +234,10 @@ fn a_member_that_cannot_use_the_policy_says_so_with_no_proposal_chosen() {
             Event::Unusable(rule) => assert_eq!(rule, "a data SA's cipher is not supported"),
             other => panic!("{other:?}"),
         }
-        assert!(matches!(pair.outcome(), Event::Left), "it was confirmed");
+        assert!(
+            matches!(pair.outcome(), Event::Left),
+            "the key server must confirm the notification"
+        );
         let group = Identification::group(crate::support::GROUP);
         let told = pair.server_events.iter().any(|event| {
             matches!(event, responder::Event::Left { group: left, reason, .. }
@@ -250,7 +253,7 @@ fn a_member_that_cannot_use_the_policy_says_so_with_no_proposal_chosen() {
             (request[18], answer[18]),
             (GSA_REGISTRATION, GSA_REGISTRATION)
         );
-        assert_eq!(answer[28], 0, "the answer has no payload inside");
+        assert_eq!(answer[28], 0, "the response must be empty");
         assert_eq!(pair.server.ike_sa_counts(), (1, 0), "the IKE SA is up");
     }
 }
@@ -290,7 +293,7 @@ fn a_message_in_the_wrong_state_leaves_no_trace() {
         .wire
         .iter()
         .find(|s| !s.to_server)
-        .expect("IKE_SA_INIT answer")
+        .expect("IKE_SA_INIT response")
         .payload
         .clone();
     let before = pair.wire.len();

@@ -79,7 +79,7 @@ fn server_refuses(mut pair: Pair) -> AuthenticationError {
     }
     assert!(
         pair.open_registrations.is_empty(),
-        "the owner never hears of it"
+        "no registration event must be emitted"
     );
     match pair.rejections().as_slice() {
         [RejectReason::Authentication(error)] => error.clone(),
@@ -203,7 +203,10 @@ fn another_member_cannot_play_the_key_server() {
         .server_events
         .iter()
         .any(|event| matches!(event, gikev2::responder::Event::Closed { .. }));
-    assert!(told, "the impostor is told and loses the IKE SA");
+    assert!(
+        told,
+        "the member must notify the impostor, which closes the IKE SA"
+    );
 }
 
 #[test]

@@ -83,13 +83,13 @@ fn a_wrong_pre_shared_key_is_refused_with_the_same_answer_as_an_unknown_member()
         assert_eq!(pair.rejections().len(), 1);
         assert!(
             pair.open_registrations.is_empty(),
-            "the owner never hears of it"
+            "no registration event must be emitted"
         );
         let answer = pair
             .wire
             .iter()
             .rfind(|sighting| !sighting.to_server)
-            .expect("an answer");
+            .expect("a response");
         lengths.push(answer.payload.len());
     }
     assert_eq!(lengths[0], lengths[1]);

@@ -134,7 +134,7 @@ fn an_exact_copy_of_the_last_message_is_acknowledged_again_and_nothing_else() {
     let acknowledgement = first
         .acknowledgement
         .clone()
-        .expect("the key server wants it");
+        .expect("the key server requested acknowledgements");
     match receiver.handle(pair.now + Duration::from_secs(1), &reference()) {
         Ok(Received::Duplicate {
             acknowledgement: Some(again),
@@ -191,7 +191,7 @@ fn forged_acknowledgements_are_refused() {
             forged[octet] ^= 1 << bit;
             let believed = acknowledgement::parse(&forged).is_ok_and(|read| read.verify(&key));
             // Only the reserved bits of the payload header are not checked.
-            assert!(!believed || octet == 29, "bit {bit} of octet {octet}");
+            assert!(!believed || octet == 29, "bit {bit} of byte {octet}");
         }
     }
     for length in 0..genuine.len() {
@@ -210,7 +210,7 @@ fn no_single_flipped_bit_is_accepted_and_the_old_keys_stay() {
     for octet in 0..genuine.len() {
         let mut forged = genuine.clone();
         forged[octet] ^= 1 << (octet % 8);
-        assert!(receiver.handle(pair.now, &forged).is_err(), "octet {octet}");
+        assert!(receiver.handle(pair.now, &forged).is_err(), "byte {octet}");
     }
     accepted(&mut receiver, pair.now, &[genuine]);
 }
@@ -324,7 +324,7 @@ fn other_exchanges_responses_and_unknown_rekey_sas_are_told_apart() {
         assert_eq!(
             refused(&mut receiver, pair.now, &altered),
             RekeyError::Header,
-            "octet {octet}"
+            "byte {octet}"
         );
     }
     let mut foreign = reference();

@@ -160,5 +160,9 @@ fn a_rekey_gets_no_response() {
     let before = pair.wire.len();
     pair.inject_to_member(&worked_example(1, &signer, WHOLE)[0]);
     pair.collect();
-    assert_eq!(pair.wire.len(), before, "nor does the IKE SA's end answer");
+    assert_eq!(
+        pair.wire.len(),
+        before,
+        "the initiator must not respond to GSA_REKEY either"
+    );
 }

@@ -88,7 +88,7 @@ fn a_new_rekey_sa_takes_over_and_the_old_one_retires() {
             .expect("a message");
     accepted(&mut receiver, late, &datagrams);
     receiver.handle_timeout(late + Duration::from_secs(120));
-    assert!(!receiver.owns(&change), "the old Rekey SA is forgotten");
+    assert!(!receiver.owns(&change), "the old Rekey SA must be removed");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn every_form_of_deletion_is_understood() {
     assert_eq!(
         (ike.data, ike.all_data, ike.excluded),
         (vec![], false, false),
-        "an IKE SA is not meant here"
+        "an IKE SA delete in a rekey must be ignored"
     );
     let out = delete(3, &[Delete::all_data(), Delete::exclusion()]);
     assert_eq!((out.data, out.all_data, out.excluded), (vec![], true, true));

@@ -47,7 +47,11 @@ fn a_forged_last_fragment_costs_no_copy_of_the_rekey() {
     let refused = others
         .iter()
         .filter(|datagram| receiver.handle(pair.now, datagram).is_err());
-    assert_eq!(refused.count(), 1, "the message with the forged end");
+    assert_eq!(
+        refused.count(),
+        1,
+        "only the reassembly with the forged fragment must fail"
+    );
     let message = accepted(&mut receiver, pair.now, std::slice::from_ref(last));
     assert_eq!(message.message_id, 5);
     // Every fragment of a retransmission is recognized as a duplicate.

@@ -38,7 +38,7 @@ fn a_bad_link_delays_registration_and_does_not_prevent_it() {
         assert_eq!(
             pair.open_registrations.len(),
             1,
-            "seed {seed}: the owner decides once"
+            "seed {seed}: expected one registration event"
         );
     }
 }
@@ -60,11 +60,11 @@ fn small_packets_get_through_as_fragments() {
         .filter(|sighting| sighting.payload[16] == 53);
     assert!(
         fragments.clone().any(|sighting| sighting.to_server),
-        "the ML-KEM key was cut"
+        "the ML-KEM key must be fragmented"
     );
     assert!(
         fragments.clone().any(|sighting| !sighting.to_server),
-        "the registration was cut"
+        "the registration response must be fragmented"
     );
     assert!(
         pair.wire
@@ -134,7 +134,7 @@ fn repeated_requests_get_the_identical_answer() {
     let answer = wire
         .iter()
         .rfind(|sighting| !sighting.to_server)
-        .expect("its answer");
+        .expect("the GSA_AUTH response");
     for _ in 0..3 {
         let before = pair.wire.len();
         pair.inject_to_server(member_address(), &last_request.payload);
@@ -220,13 +220,16 @@ fn repetitions_are_absorbed_while_the_owner_decides() {
         .iter()
         .filter(|sighting| sighting.to_server && sighting.payload[18] == 39)
         .count();
-    assert!(requests > 2, "the member repeated its request");
+    assert!(requests > 2, "the member retransmitted its request");
     let answers = pair
         .wire
         .iter()
         .filter(|sighting| !sighting.to_server && sighting.payload[18] == 39)
         .count();
-    assert_eq!(answers, 0, "nothing leaves before the owner has spoken");
+    assert_eq!(
+        answers, 0,
+        "no response must be sent before the caller decides"
+    );
     let handle = pair.open_registrations[0].0;
     pair.server
         .accept(pair.now, handle, grants::plain(), &mut pair.entropy)
@@ -334,7 +337,7 @@ fn an_old_answer_is_not_taken_for_the_answer_to_a_new_request() {
         .wire
         .iter()
         .rfind(|sighting| !sighting.to_server)
-        .expect("an answer")
+        .expect("a response")
         .payload
         .clone();
     let parameters = crate::support::registration_parameters();

@@ -161,7 +161,7 @@ proptest! {
         let octets = [&[0, 0], length.as_slice(), &content].concat();
         let chain = Chain { first: PayloadType(payload_type), octets: octets.into() };
         if let Ok(payloads) = chain.parse() {
-            let again = Chain::write(&payloads).expect("what was read fits");
+            let again = Chain::write(&payloads).expect("parsed payloads can be encoded");
             prop_assert_eq!(again.parse(), Ok(payloads));
         }
     }
@@ -179,7 +179,7 @@ proptest! {
         }
         let _ = chain.signature_range();
         if let Ok(payloads) = chain.parse() {
-            let again = Chain::write(&payloads).expect("what was read fits");
+            let again = Chain::write(&payloads).expect("parsed payloads can be encoded");
             prop_assert_eq!(again.parse(), Ok(payloads));
         }
     }

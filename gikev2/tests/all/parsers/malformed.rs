@@ -188,7 +188,7 @@ fn encrypted_payloads_end_a_message_and_are_never_inside_another() {
     assert!(Message::parse(&whole).is_ok_and(|message| message.protected.is_some()));
     for (what, datagram) in [
         (
-            "octets behind",
+            "trailing bytes",
             message("2e", &format!("2900001d {sealed} 00")),
         ),
         (
@@ -270,6 +270,6 @@ fn errors_say_where() {
     let error = parse(PayloadType::NOTIFY, "0304402d 000000").expect_err("short");
     assert_eq!(
         error.to_string(),
-        "notify SPI at offset 8: 4 octets needed, 3 remain"
+        "notify SPI at offset 8: 4 bytes needed, 3 remain"
     );
 }

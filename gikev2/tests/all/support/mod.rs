@@ -239,7 +239,7 @@ impl Pair {
                 return self.member_events.remove(0);
             }
         }
-        panic!("no event of the member within a minute");
+        panic!("the member emitted no event within a minute");
     }
 
     /// Runs until the member is registered. Panics on any other outcome.

@@ -55,7 +55,7 @@ impl Authority {
     }
 
     pub(crate) fn anchors(&self) -> Arc<TrustAnchors> {
-        Arc::new(TrustAnchors::new([self.0.der().to_vec()]).expect("an authority"))
+        Arc::new(TrustAnchors::new([self.0.der().to_vec()]).expect("a CA certificate"))
     }
 
     /// Issues credentials for `name` that trust `trust_anchors`.

@@ -7,7 +7,7 @@ pub const ICV: usize = 16;
 
 /// ICV verification failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the ICV does not fit")]
+#[error("ICV verification failed")]
 pub struct AuthenticationFailed;
 
 /// An AEAD cipher with an expanded key. The caller builds the full nonce, including the salt.

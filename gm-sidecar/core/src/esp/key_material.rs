@@ -36,7 +36,7 @@ const SALT: usize = 4;
 
 /// Error for keying material of the wrong length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("keying material for {algorithm:?} has {found} octets, {expected} expected")]
+#[error("keying material for {algorithm:?} has {found} bytes, {expected} expected")]
 pub struct KeyMaterialError {
     pub algorithm: Algorithm,
     /// Expected length in bytes.

@@ -44,7 +44,7 @@ impl Sealer {
         assert_eq!(
             packet.len(),
             layout.sealed_length(inner),
-            "the slot was made for this packet"
+            "buffer length must equal the sealed packet length"
         );
         let (header, rest) = packet.split_at_mut(HEADER);
         let iv = self.iv.write(self.sender, counter);

@@ -93,7 +93,7 @@ impl<'a> Fragments<'a> {
         assert_eq!(
             out.len(),
             self.length(at),
-            "the slot was made for this fragment"
+            "buffer length must equal the fragment length"
         );
         let header = if at == 0 {
             &self.packet[..self.header_length]
@@ -189,7 +189,7 @@ mod tests {
 
     fn cut(packet: &[u8], largest: usize) -> Vec<Vec<u8>> {
         let header = Header::parse(packet).expect("well formed");
-        let fragments = Fragments::new(packet, &header, largest).expect("may be cut");
+        let fragments = Fragments::new(packet, &header, largest).expect("packet can be fragmented");
         (0..fragments.count())
             .map(|at| {
                 let mut out = vec![0; fragments.length(at)];

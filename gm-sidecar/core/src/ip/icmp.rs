@@ -118,7 +118,7 @@ mod tests {
         packet.resize(2000, 7);
         let header = Header::parse(&packet).expect("well formed");
         let mut out = [0; MAX_LENGTH];
-        let length = too_big(&packet, &header, 1400, &mut out).expect("an answer");
+        let length = too_big(&packet, &header, 1400, &mut out).expect("an ICMP error");
         let answer = &out[..length];
         let read = Header::parse(answer).expect("well formed");
         assert_eq!(

@@ -128,7 +128,11 @@ impl<'a> Segments<'a> {
     #[inline]
     pub fn write(&self, at: usize, out: &mut [u8]) {
         let length = self.length(at);
-        assert_eq!(out.len(), length, "the slot was made for this segment");
+        assert_eq!(
+            out.len(),
+            length,
+            "buffer length must equal the segment length"
+        );
         let skip = at * self.payload_per_segment;
         let (headers, payload) = out.split_at_mut(self.headers);
         headers.copy_from_slice(&self.packet[..self.headers]);

@@ -149,11 +149,11 @@ mod tests {
         assert!(!clamped(&[2, 4, 0x05, 0x04], 1420).0);
         assert!(
             !clamped(&[3, 0, 2, 4], 1420).0,
-            "an option of no length ends the search"
+            "a zero-length option stops parsing"
         );
         assert!(
             !clamped(&[3, 200, 2, 4], 1420).0,
-            "an option beyond the header too"
+            "an option that overruns the header stops parsing"
         );
         assert!(!clamped(&[], 1420).0);
     }

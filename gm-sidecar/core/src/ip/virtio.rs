@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(
             VirtioHeader::parse(&[0, 3, 0, 0, 0, 0, 0, 0, 0, 0]),
             None,
-            "UFO is not ours"
+            "UFO is unsupported"
         );
     }
 }

@@ -278,7 +278,7 @@ impl Membership {
             named(session.and_then(|session| session.probe), "liveness"),
             self.receiver.as_ref().and_then(Receiver::poll_timeout),
             named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
-            named(question, "question for the pseudotime"),
+            named(question, "pseudotime query"),
             named(self.registration_check.due, "registration check"),
             named(self.awaited_activation, "activation of the first keys"),
             named(self.keys.next_end(), "end of a traffic key"),

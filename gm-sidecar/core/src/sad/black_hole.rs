@@ -291,7 +291,11 @@ mod tests {
             assert_eq!(sender.send(5, number - 5), Advice::Whole, "sent again");
         }
         for _ in 0..10 {
-            assert_eq!(sender.send(0, 999), Advice::Whole, "no timer is so quick");
+            assert_eq!(
+                sender.send(0, 999),
+                Advice::Whole,
+                "too fast for a retransmission timeout"
+            );
         }
         sender.send(200, 990);
         let other = Segment { start: 0, end: 1 };

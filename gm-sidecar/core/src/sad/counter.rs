@@ -22,7 +22,7 @@ pub struct SenderCounter {
 
 /// The IV counter is exhausted. This Sender-ID must not seal with this key again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the sender's counter under this key is used up")]
+#[error("the IV counter for this key and Sender-ID is exhausted")]
 pub struct Exhausted;
 
 impl SenderCounter {
@@ -173,7 +173,7 @@ mod tests {
                     let counter = &counter;
                     scope.spawn(move || -> Vec<u64> {
                         (0..1000)
-                            .flat_map(|n| counter.reserve(n % 5).expect("left"))
+                            .flat_map(|n| counter.reserve(n % 5).expect("counter is not exhausted"))
                             .collect()
                     })
                 })

@@ -20,7 +20,7 @@ const LEAST_TUN_MTU: u16 = 1280;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InstallError {
     /// An SA refers to a group index that does not exist.
-    #[error("SA {spi} names group index {group}, which does not exist")]
+    #[error("SA {spi} refers to group index {group}, which does not exist")]
     UnknownGroup { spi: Spi, group: usize },
     /// Two SAs of the same group have the same SPI.
     #[error("SPI {spi} occurs twice in the group with index {group}")]
@@ -33,7 +33,7 @@ pub enum InstallError {
         bits: u8,
     },
     /// The number of groups exceeds the range of a `u16` index.
-    #[error("{0} groups are more than 65535")]
+    #[error("too many groups: {0} (the maximum is 65535)")]
     TooManyGroups(usize),
 }
 

@@ -139,7 +139,7 @@ fn a_new_generation_forgets_the_old_verdicts() {
     let flow = flow([10, 0, 0, 1], [10, 0, 0, 2], None);
     assert_eq!(cache.get_or(1, &flow, || Verdict::Clear), Verdict::Clear);
     assert_eq!(
-        cache.get_or(1, &flow, || unreachable!("remembered")),
+        cache.get_or(1, &flow, || unreachable!("the verdict is cached")),
         Verdict::Clear
     );
     assert_eq!(cache.get_or(2, &flow, || Verdict::NoRule), Verdict::NoRule);

@@ -226,7 +226,7 @@ fn lacking() -> Vec<(TekPolicy, &'static str)> {
         ),
         with(
             |it| it.address_preservation = AddressPreservation::Source,
-            "both addresses",
+            "address preservation",
         ),
         // A TEK policy that already fails parsing.
         with(|it| it.spi = Spi(5), "SPI of the TEK"),
@@ -239,7 +239,7 @@ fn what_is_ordered_in_a_way_that_we_lack_is_held_back_also_by_a_member_that_fail
         direction: Direction::Receive,
         ..for_other_traffic(NEXT)
     };
-    for (tek, words) in lacking().into_iter().chain([(mixed, "one direction")]) {
+    for (tek, words) in lacking().into_iter().chain([(mixed, "same direction")]) {
         for mode in [FailureMode::FailOpen, FailureMode::FailClosed] {
             let mut world = World::new(mode);
             world.policy.teks.push(tek.clone());

@@ -19,12 +19,12 @@ fn a_copy_uses_no_key_before_it_has_another_sender_id_and_lets_nothing_go_in_cle
     let before = world.status().sender_id;
     world.set_servers_up(false);
     world.member.handle_clone(world.now);
-    assert!(world.spis().is_empty(), "at once");
+    assert!(world.spis().is_empty(), "keys are discarded immediately");
     world.run_for(Duration::from_secs(10));
     assert!(world.spis().is_empty());
     assert!(!world.member.is_exposed());
     let plan = world.member.traffic_plan();
-    assert!(!plan.entries.is_empty(), "what was protected is protected");
+    assert!(!plan.entries.is_empty(), "the policy stays active");
     world.set_servers_up(true);
     world.run_until_registered();
     assert!(registered_for(&world, RegistrationReason::Cloned));
@@ -37,7 +37,7 @@ fn a_member_that_stood_still_goes_on_and_registers_over_a_new_ike_sa() {
     let mut world = World::registered(1);
     let (before, attempts) = (world.status().sender_id, world.attempts.len());
     world.member.handle_standstill(world.now);
-    assert_eq!(world.spis(), [0x1700], "traffic goes on");
+    assert_eq!(world.spis(), [0x1700], "the keys stay in use");
     world.run_until_registered();
     assert!(registered_for(&world, RegistrationReason::StoodStill));
     assert_eq!(world.attempts.len(), attempts + 1);

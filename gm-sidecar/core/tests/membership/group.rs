@@ -122,7 +122,7 @@ impl Group {
     pub(crate) fn sign_with_another_key(&mut self) {
         let mut pkcs8 = hex::decode(SIGNING_KEY.replace(' ', "")).expect("hex");
         *pkcs8.last_mut().expect("a key") ^= 1;
-        self.signer = PrivateKey::from_pkcs8(&pkcs8).expect("any 32 octets are a key");
+        self.signer = PrivateKey::from_pkcs8(&pkcs8).expect("any 32 bytes are a key");
     }
 
     /// Builds the response to a registration at `now`.
@@ -264,7 +264,7 @@ impl Group {
     }
 
     fn rekey_keys(&self) -> RekeySaKeys {
-        RekeySaKeys::new(AeadAlgorithm::AesGcm256, &self.rekey_material()).expect("68 octets")
+        RekeySaKeys::new(AeadAlgorithm::AesGcm256, &self.rekey_material()).expect("68 bytes")
     }
 
     fn rekey_policy(&self, now: Instant, registration: bool) -> RekeySaPolicy {

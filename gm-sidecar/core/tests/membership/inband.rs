@@ -70,7 +70,10 @@ fn an_inband_rekey_that_cannot_be_used_leads_to_a_registration() {
     // The member registered without a Rekey SA, so it has no key to verify rekey signatures.
     let rekey = world.groups[0].inband(now, &[0x1700], true);
     world.rekey_inband(&rekey);
-    assert_eq!(world.confirmed_inband, 1, "it was taken as a request");
+    assert_eq!(
+        world.confirmed_inband, 1,
+        "the member responded to the request"
+    );
     assert_eq!(world.status().rekeys_accepted, 0);
     assert!(world.has_event(|event| matches!(
         event,

@@ -20,7 +20,7 @@ fn seconds(count: u64) -> Duration {
 fn sa(world: &World, spi: u32) -> Arc<SecurityAssociation> {
     let plane = world.member.data_plane();
     let found = plane.associations.into_iter().find(|sa| sa.spi.0 == spi);
-    found.unwrap_or_else(|| panic!("SA {spi:#x} is not there"))
+    found.unwrap_or_else(|| panic!("SA {spi:#x} is not installed"))
 }
 
 /// Returns whether two instants differ by at most 10 ms, which allows for the wire format's
@@ -46,7 +46,7 @@ fn a_new_key_is_accepted_at_once_used_from_its_activation_and_the_old_one_stays_
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
     assert!(
         close(new.activate_at, activation),
-        "senders change together"
+        "all senders switch keys at the same time"
     );
     assert_eq!(
         old.stop_sending_at, new.activate_at,
@@ -176,7 +176,10 @@ fn a_deleted_key_goes_on_until_its_successor_is_used_also_when_our_clock_was_fas
     world.deliver_rekey(&datagrams);
     world.run_for(seconds(1));
     let (old, new) = (sa(&world, 0x1700), sa(&world, 0x2000));
-    assert!(new.activate_at > now + seconds(4), "the clock is right");
+    assert!(
+        new.activate_at > now + seconds(4),
+        "the pseudotime was corrected"
+    );
     assert_eq!(old.stop_sending_at, new.activate_at, "no gap");
 }
 
@@ -241,7 +244,10 @@ fn who_is_refused_says_so_and_may_still_receive_with_the_keys_it_has() {
     let now = world.now;
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_for(seconds(5));
-    assert!(world.member.take_changed(), "whoever watches is told");
+    assert!(
+        world.member.take_changed(),
+        "the rejection is reported as a change"
+    );
     let status = world.status();
     assert_eq!(
         (status.registered, status.reason.as_deref()),
@@ -354,7 +360,7 @@ fn a_registration_replaces_what_it_does_not_name() {
     assert!(old.stop_sending_at <= world.now, "no longer used");
     assert!(
         old.delete_at > world.now,
-        "packets on their way are still accepted"
+        "packets in flight are still accepted"
     );
     world.run_for(seconds(3));
     assert_eq!(world.spis(), [0x7000]);

@@ -95,7 +95,7 @@ fn a_refused_member_that_only_receives_says_that_it_asked_as_a_sender() {
         world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
         world.run_for(seconds(5));
         assert!(world.has_event(|event| matches!(event,
-            MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("also asks for a Sender-ID") == explains)));
+            MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("also requests a Sender-ID") == explains)));
     }
 }
 
@@ -217,10 +217,17 @@ fn a_flow_goes_on_in_clear_until_the_first_key_of_its_new_association_is_used() 
     assert_eq!(treatments(&world), [(group, BOTH)]);
     assert_eq!(world.member.data_plane().groups[0].rules.len(), 1);
     let plan = world.member.traffic_plan();
-    assert_eq!(plan.protected().count(), 2, "others may be ahead");
+    assert_eq!(
+        plan.protected().count(),
+        2,
+        "other members may switch earlier"
+    );
     world.member.take_changed();
     world.run_for(Duration::from_millis(1_500));
-    assert!(world.member.take_changed(), "the change comes by itself");
+    assert!(
+        world.member.take_changed(),
+        "a timer triggers the switchover"
+    );
     let sent_encrypted = Treatment::Protect {
         outbound: true,
         inbound: false,
@@ -355,7 +362,7 @@ fn a_policy_with_a_cipher_that_we_lack_is_reported_and_not_asked_for_again_soon(
     assert!(world.member.traffic_plan().closed);
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::PolicyUnusable { cause } if cause.contains("not supported"))));
-    assert_eq!(world.attempts.len(), 1, "asking again soon would not help");
+    assert_eq!(world.attempts.len(), 1, "the member must not retry yet");
     assert_eq!(world.left_because, [NotifyType::NO_PROPOSAL_CHOSEN]);
 }
 
@@ -370,7 +377,7 @@ fn a_sender_id_that_does_not_fit_is_refused() {
     world.run_for(seconds(3));
     assert!(world.spis().is_empty());
     assert!(world.has_event(|event| matches!(event,
-        MemberEventKind::PolicyUnusable { cause } if cause.contains("Sender-ID is too wide"))));
+        MemberEventKind::PolicyUnusable { cause } if cause.contains("Sender-ID does not fit in GWP_SENDER_ID_BITS"))));
 }
 
 #[test]

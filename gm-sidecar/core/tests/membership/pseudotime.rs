@@ -132,7 +132,7 @@ fn who_holds_rekeys_and_answers_back_moves_a_clock_by_half_a_second_at_most() {
             world.run_for(seconds(30));
             world.deliver_rekey(&datagrams);
             world.run_for(seconds(30));
-            assert!(error_ms(&world) <= 500, "answers held back for {held} ms");
+            assert!(error_ms(&world) <= 500, "responses delayed by {held} ms");
         }
         assert_eq!(world.status().rekeys_accepted, 5);
     }
@@ -151,7 +151,7 @@ fn a_rekey_older_than_key_servers_repeat_it_is_refused_with_both_times_and_the_a
     world.deliver_rekey(&datagrams);
     assert_eq!(world.spis(), [0x1700]);
     let cause = format!(
-        "too old: made at pseudotime {made} ms, ours is {ours} ms, and 30000 ms may lie between"
+        "rekey too old: created at pseudotime {made} ms, local pseudotime is {ours} ms, maximum age is 30000 ms"
     );
     let refused = MemberEventKind::RekeyRefused {
         label: "too_old",

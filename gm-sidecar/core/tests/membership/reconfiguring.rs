@@ -158,7 +158,11 @@ fn another_port_is_for_the_next_registration_and_not_for_the_ike_sa_that_is_up()
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_until_registered();
     world.run_for(seconds(25));
-    assert_eq!(world.keep_alives.len(), 1, "it is registered at port 4500");
+    assert_eq!(
+        world.keep_alives.len(),
+        1,
+        "the member registered on port 4500"
+    );
 }
 
 #[test]
@@ -179,7 +183,7 @@ fn another_name_registers_again_with_keys_in_force() {
         }
     )));
     assert_eq!(world.spis(), [0x1700]);
-    assert_eq!(world.left.len(), 1, "the old name left");
+    assert_eq!(world.left.len(), 1, "the old identity left the group");
     assert!(!world.member.is_closed());
 }
 
@@ -200,7 +204,7 @@ fn a_group_added_later_holds_nothing_back() {
     let result = reconfigure(&mut world, vec![settings(7, 1), settings(8, 1)]);
     assert_eq!(result.added, [8]);
     assert!(world.member.take_changed());
-    assert!(!world.member.is_closed(), "group 7 goes on");
+    assert!(!world.member.is_closed(), "traffic of group 7 continues");
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(2));
     assert!(world.member.memberships()[1].is_registered());
@@ -258,17 +262,24 @@ fn a_group_not_named_any_more_is_left_with_its_keys() {
     assert!(world.member.take_changed());
     assert_eq!(world.spis(), [0x1800]);
     let plane = world.member.data_plane();
-    assert_eq!(plane.associations[0].group, 0, "groups are counted again");
+    assert_eq!(
+        plane.associations[0].group, 0,
+        "group indices are renumbered"
+    );
     let plan = world.member.traffic_plan();
     let origins: Vec<_> = plan.entries.iter().map(|entry| entry.origin).collect();
     assert_eq!(
         origins,
         [Origin::Local, Origin::Group(8)],
-        "its rules are gone, the member's own list is not"
+        "group 7's rules are removed and the local bypass remains"
     );
     world.run_for(seconds(1));
     assert_eq!(world.left.len(), 1);
-    assert_eq!(world.status().registrations, 1, "the other group goes on");
+    assert_eq!(
+        world.status().registrations,
+        1,
+        "the other group is unaffected"
+    );
 }
 
 #[test]
@@ -298,7 +309,11 @@ fn in_a_group_that_is_made_anew_old_keys_end_with_the_registration_and_rules_sta
     world.groups[0].teks.clear();
     world.groups[0].add_tek(0x2000, now, seconds(3600));
     world.member.memberships_mut()[0].begin_anew(now);
-    assert_eq!(world.spis(), [0x1700], "nobody has the new key yet");
+    assert_eq!(
+        world.spis(),
+        [0x1700],
+        "the old key stays until the registration"
+    );
     world.run_until_registered();
     assert_eq!(world.spis(), [0x2000]);
     assert_eq!(world.member.traffic_plan(), rules);
@@ -313,5 +328,9 @@ fn keys_of_a_group_that_is_gone_end_soon_when_the_new_one_does_not_admit_us() {
     world.run_for(seconds(31));
     assert!(world.spis().is_empty());
     let plan = world.member.traffic_plan();
-    assert_eq!(plan.entries.len(), 1, "and what it protects is dropped");
+    assert_eq!(
+        plan.entries.len(),
+        1,
+        "the policy stays, so protected traffic is dropped"
+    );
 }

@@ -53,12 +53,16 @@ fn a_rekey_with_any_bit_flipped_is_refused_and_the_keys_stay() {
         let mut spoilt = datagram.clone();
         spoilt[at] ^= 1 << (at % 8);
         world.deliver_rekey(&[spoilt]);
-        assert_eq!(world.spis(), [0x1700], "octet {at}");
+        assert_eq!(world.spis(), [0x1700], "byte {at}");
     }
     assert_eq!(world.status().rekeys_accepted, 0);
     assert!(refused(&world, "integrity") > 100);
     world.deliver_rekey(&datagrams);
-    assert_eq!(world.spis(), [0x1700, 0x2000], "the intact one is accepted");
+    assert_eq!(
+        world.spis(),
+        [0x1700, 0x2000],
+        "the intact rekey is accepted"
+    );
 }
 
 #[test]
@@ -83,7 +87,10 @@ fn an_authentic_rekey_that_cannot_be_read_leads_to_a_registration() {
     )));
     world.run_for(seconds(1));
     world.deliver_rekey(&datagrams);
-    assert!(world.acknowledgements.is_empty(), "nor is a copy");
+    assert!(
+        world.acknowledgements.is_empty(),
+        "neither the rekey nor its retransmission is acknowledged"
+    );
 }
 
 // GET VPN row 95
@@ -107,7 +114,10 @@ fn a_captured_rekey_sent_again_later_is_refused_with_both_numbers() {
         .collect();
     assert_eq!(
         causes,
-        [("replayed", "replayed: Message ID 0, 2 or more expected")]
+        [(
+            "replayed",
+            "replayed rekey: Message ID is 0, expected at least 2"
+        )]
     );
     assert_eq!(refused(&world, "replayed"), 1);
     assert_eq!(world.spis(), [0x1700, 0x2000, 0x3000]);

@@ -174,7 +174,10 @@ fn a_fresh_registration_forgets_everything_and_closes_first() {
     assert!(world.member.traffic_plan().closed);
     assert!(world.spis().is_empty());
     world.run_for(seconds(120));
-    assert!(world.member.traffic_plan().closed, "it stays closed");
+    assert!(
+        world.member.traffic_plan().closed,
+        "the member still fails closed"
+    );
     world.set_servers_up(true);
     world.run_until_registered();
     assert!(!world.member.traffic_plan().closed);

@@ -62,7 +62,11 @@ fn a_sender_without_a_sender_id_leaves_a_new_sa_alone_and_registers_again() {
         }
     )));
     world.run_until_registered();
-    assert_eq!(world.spis(), [0x1700, 0x2000], "with a Sender-ID it is");
+    assert_eq!(
+        world.spis(),
+        [0x1700, 0x2000],
+        "the SA is installed once a Sender-ID is granted"
+    );
     assert!(world.status().sender_id.is_some());
 
     // A receive-only member needs no Sender-ID.
@@ -167,7 +171,7 @@ fn a_rekey_that_overtakes_the_answer_to_a_registration_stays_in_force() {
         let now = world.now;
         world.member.memberships_mut()[0].register_again(now, false);
         world.run_for(Duration::from_millis(7));
-        assert_eq!(world.used.len(), 2, "the answer is on its way");
+        assert_eq!(world.used.len(), 2, "the response is in flight");
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x2000, activation, seconds(3600));
         let extra = Extra {
@@ -178,7 +182,11 @@ fn a_rekey_that_overtakes_the_answer_to_a_registration_stays_in_force() {
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(10));
         assert!(world.spis().contains(&0x2000), "{:x?}", world.spis());
-        assert_eq!(world.status().registrations, 2, "it asked again");
+        assert_eq!(
+            world.status().registrations,
+            2,
+            "the member retried the registration"
+        );
         assert!(world.left.is_empty());
         let activation = world.now + seconds(1);
         world.groups[0].add_tek(0x3000, activation, seconds(3600));
@@ -261,7 +269,11 @@ fn a_member_that_moved_registers_from_its_new_address_and_goes_on_with_its_keys(
     assert_eq!(world.spis(), [0x1700]);
     world.run_for(seconds(5));
     assert_eq!(world.status().registrations, 2);
-    assert_eq!(world.attempts.len(), 2, "over an IKE SA of its own");
+    assert_eq!(
+        world.attempts.len(),
+        2,
+        "the registration uses a new IKE SA"
+    );
     for _ in 0..3 {
         look(&mut world, new);
     }

@@ -63,7 +63,11 @@ fn a_tek_that_sealed_nearly_enough_is_reported_once_and_left_for_the_staged_one(
     observe(&mut world, 100, 100_000);
     world.run_for(seconds(100));
     observe(&mut world, 700, 700_000);
-    assert_eq!(world.used, [Vec::<u32>::new()], "far from the end");
+    assert_eq!(
+        world.used,
+        [Vec::<u32>::new()],
+        "usage is below the soft limit"
+    );
     world.run_for(seconds(60));
     let now = world.now;
     observe(&mut world, 930, 930_000);
@@ -77,13 +81,16 @@ fn a_tek_that_sealed_nearly_enough_is_reported_once_and_left_for_the_staged_one(
     )));
     assert_eq!(world.used, [vec![], vec![USED]]);
     let (_, stop, delete) = times(&world, USED);
-    assert_eq!(stop, now, "it goes ahead with the staged one");
-    assert!(delete + seconds(1) >= deleted, "others may still use it");
+    assert_eq!(stop, now, "the member switches to the staged TEK early");
+    assert!(
+        delete + seconds(1) >= deleted,
+        "other members may still use the old TEK"
+    );
     assert_eq!(times(&world, STAGED).0, now);
     for more in 1..10 {
         observe(&mut world, 940, 940_000 + more);
     }
-    assert_eq!(world.used.len(), 2, "told once");
+    assert_eq!(world.used.len(), 2, "the TEK is reported only once");
     // The key server activates the successor for the whole group. This member keeps its earlier
     // activation time.
     let soon = world.now + seconds(2);

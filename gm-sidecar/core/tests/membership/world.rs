@@ -269,7 +269,7 @@ impl World {
         self.servers[0]
             .responder
             .rekey_inband(self.now, ike_sa, rekey, &mut self.entropy)
-            .expect("an IKE SA that is up");
+            .expect("an established IKE SA");
         self.run_for(4 * DELAY);
     }
 

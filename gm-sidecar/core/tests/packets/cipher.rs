@@ -42,16 +42,16 @@ impl AeadProvider for RustCrypto {
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         match key.algorithm() {
             Algorithm::Aes128Gcm => Box::new(Cipher(
-                aes_gcm::Aes128Gcm::new_from_slice(key.key()).expect("16 octets"),
+                aes_gcm::Aes128Gcm::new_from_slice(key.key()).expect("16 bytes"),
             )),
             Algorithm::Aes256Gcm => Box::new(Cipher(
-                aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 octets"),
+                aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes"),
             )),
             Algorithm::ChaCha20Poly1305 => unreachable!("tested with the libraries that have it"),
         }
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
-        KeyFingerprint(*key.key().first_chunk().expect("16 octets at least"))
+        KeyFingerprint(*key.key().first_chunk().expect("16 bytes at least"))
     }
 }

@@ -88,7 +88,7 @@ fn each_list_of_a_group_uses_its_own_cipher() {
     let strong = Arc::new(association(0x1001, Family::V4, 1, now));
     let mut quick = association(0x2002, Family::V4, 1, now);
     quick.association = 2;
-    quick.key = KeyMaterial::new(Algorithm::Aes128Gcm, &[9; 20]).expect("20 octets");
+    quick.key = KeyMaterial::new(Algorithm::Aes128Gcm, &[9; 20]).expect("20 bytes");
     let quick = Arc::new(quick);
     member.plane.associations = vec![Arc::clone(&strong), Arc::clone(&quick)];
     member.install();
@@ -107,7 +107,7 @@ fn each_list_of_a_group_uses_its_own_cipher() {
             false,
             &mut packet,
         )
-        .expect("under the list's own cipher");
+        .expect("the packet opens with its association's cipher");
         assert_eq!(packet[opened.inner], plain);
     }
 }
@@ -205,7 +205,7 @@ fn the_stamp_of_packets_grows_with_the_pseudotime() {
             true,
             &mut packet,
         )
-        .expect("ours");
+        .expect("the packet opens");
         stamps.push(opened.pseudotime.expect("a stamp"));
     }
     assert_eq!(

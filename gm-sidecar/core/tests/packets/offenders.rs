@@ -28,9 +28,9 @@ fn refused(
     let refused = receiver
         .inbound
         .handle(&receiver.installed, receiver.now, outer, &mut packet)
-        .expect_err("refused");
+        .expect_err("the packet is rejected");
     let named = refused.offender.map(|offender| {
-        let sender_id = offender.sender_id.expect("it was sealed by somebody");
+        let sender_id = offender.sender_id.expect("an ESP offender has a Sender-ID");
         let expected = Offender {
             group_id: 1,
             source: V4.0.into(),
@@ -115,5 +115,5 @@ fn of_a_flood_of_repeated_packets_only_some_are_looked_into() {
     assert!((1..5000).contains(&looked_into), "{looked_into}");
     assert!(!named(&mut receiver));
     receiver.now += Duration::from_secs(1);
-    assert!(named(&mut receiver), "a second later there is room again");
+    assert!(named(&mut receiver), "the rate limit resets after a second");
 }

@@ -51,7 +51,7 @@ fn reports_of_linux_routers_are_read() {
             // Corruption in the outer IP header may go undetected. Only its structural fields and,
             // for IPv6, its addresses are checked.
             if at >= 40 {
-                assert_eq!(PathReport::read(&damaged), None, "octet {at}");
+                assert_eq!(PathReport::read(&damaged), None, "byte {at}");
             }
             let _ = PathReport::read(&report[..at]);
         }
@@ -96,12 +96,12 @@ fn report(member: &Member, octets: usize) -> Vec<u8> {
             put(&mut head, 4, upper.len() as u16);
             head
         }
-        _ => panic!("one version"),
+        _ => panic!("source and destination must have the same IP version"),
     };
     packet.extend(upper);
     let mut answer = [0; icmp::MAX_LENGTH];
     let header = Header::parse(&packet).expect("a packet");
-    let length = icmp::too_big(&packet, &header, octets, &mut answer).expect("an answer");
+    let length = icmp::too_big(&packet, &header, octets, &mut answer).expect("an ICMP error");
     answer[..length].to_vec()
 }
 
@@ -127,7 +127,7 @@ fn only_a_report_that_quotes_a_packet_as_we_sent_it_counts() {
             assert_eq!(
                 PathReport::read(&report(&member, 1500)),
                 None,
-                "it was no larger"
+                "the packet fits the reported MTU"
             );
 
             let forged = [
@@ -158,7 +158,10 @@ fn only_a_report_that_quotes_a_packet_as_we_sent_it_counts() {
                 sa.encapsulation = encapsulation;
                 sa.sender_ids = vec![SenderId(77)];
             });
-            assert!(!read.concerns(&member.installed), "another's Sender-ID");
+            assert!(
+                !read.concerns(&member.installed),
+                "the Sender-ID belongs to another member"
+            );
         }
     }
 }
@@ -251,7 +254,7 @@ fn a_path_that_swallows_large_segments_is_found_by_what_is_sent_again() {
             assert_eq!(send(0, number), Outcome::Sealed(1));
         }
         assert_eq!(send(200, 0), Outcome::Sealed(1));
-        assert_eq!(send(400, 0), Outcome::Sealed(2), "in pieces");
+        assert_eq!(send(400, 0), Outcome::Sealed(2), "the segment is split");
         assert_eq!(send(1, 10), Outcome::Sealed(1));
         assert_eq!(send(200, 1), Outcome::Sealed(2));
         let reply = &member.wire.replies[0];

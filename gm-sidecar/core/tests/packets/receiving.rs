@@ -172,7 +172,7 @@ fn a_captured_packet_is_worthless_after_the_window() {
     scene.receiver.now += Duration::from_millis(5000);
     assert!(
         scene.receiver.open(&outer, &packet).is_ok(),
-        "the window alone does not see repetition"
+        "the time window alone does not detect duplicates"
     );
     scene.receiver.now += Duration::from_millis(1);
     assert_eq!(
@@ -419,7 +419,7 @@ fn groups_with_one_spi_are_told_apart_by_addresses() {
     };
     // Give the first group an SA with the same SPI but a different key.
     let mut colliding = association(0x4001, Family::V4, 2, now);
-    colliding.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 octets");
+    colliding.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 bytes");
     let mut own = association(0x4001, Family::V4, 2, now);
     own.group = 1;
     receiver.plane.groups = vec![foreign, ours];
@@ -428,7 +428,7 @@ fn groups_with_one_spi_are_told_apart_by_addresses() {
     // Send a packet in the other group with the same Sender-ID and counter.
     let mut stranger = Member::new(1, now);
     stranger.change(|sa| {
-        sa.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 octets");
+        sa.key = KeyMaterial::new(Algorithm::Aes256Gcm, &[0x77; 36]).expect("36 bytes");
     });
     let mut elsewhere = Plan::default().build();
     elsewhere[12..20].copy_from_slice(&[172, 16, 0, 1, 172, 16, 0, 2]);
@@ -454,7 +454,7 @@ fn the_numbers_of_a_single_sender_go_on_under_another_sender_id() {
     let mut receiver = Member::new(9, now);
     let sequential = |sa: &mut SecurityAssociation| {
         let key = KeyMaterial::new(Algorithm::Aes256Gcm, &[sa.spi.0 as u8; 36]);
-        sa.key = key.expect("36 octets").numbered(Numbers::Sequential);
+        sa.key = key.expect("36 bytes").numbered(Numbers::Sequential);
     };
     receiver.change(sequential);
     let mut sent = Vec::new();
@@ -488,7 +488,7 @@ fn forge(receiver: &Member, text: &[u8]) -> (Outer, Vec<u8>) {
     let mut nonce = [0; 12];
     nonce[..4].copy_from_slice(&sa.key.salt());
     nonce[4..].copy_from_slice(&packet[8..16]);
-    let associated: [u8; 8] = *packet.first_chunk().expect("eight octets");
+    let associated: [u8; 8] = *packet.first_chunk().expect("eight bytes");
     let mut text = text.to_vec();
     let icv: [u8; ICV] = RustCrypto
         .expand(&sa.key)

@@ -21,7 +21,7 @@ const PACKET: &str = "c0ffee01000000010050000000000001\
 
 fn key() -> KeyMaterial {
     let material: Vec<u8> = (0x80..=0xa3).collect();
-    KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 octets")
+    KeyMaterial::new(Algorithm::Aes256Gcm, &material).expect("36 bytes")
 }
 
 fn sealer() -> Sealer {

@@ -37,7 +37,11 @@ pub(crate) fn received(from: &Member) -> Vec<Vec<u8>> {
         .flat_map(|(route, burst, segment)| {
             burst.chunks(*segment).map(|packet| (outer(route), packet))
         })
-        .map(|(outer, packet)| receiver.open(&outer, packet).expect("passes"))
+        .map(|(outer, packet)| {
+            receiver
+                .open(&outer, packet)
+                .expect("the packet is accepted")
+        })
         .collect()
 }
 
@@ -321,10 +325,10 @@ fn a_counter_that_ends_stops_the_sender() {
     member.change(|sa| sa.sender_id_bits = 32);
     // Reserve all but the last two values of the 32-bit counter.
     let sa = member.installed.sealing(0, 1, Family::V4, member.now);
-    let (_, counter) = sa.expect("an SA").sender(0).expect("ours");
+    let (_, counter) = sa.expect("an SA").sender(0).expect("a Sender-ID");
     counter
         .reserve(usize::try_from(counter.left()).expect("64 bits") - 2)
-        .expect("left");
+        .expect("counter is not exhausted");
     let packet = Plan::default().build();
     assert_eq!(member.seal(&packet), Outcome::Sealed(1));
     assert_eq!(member.seal(&packet), Outcome::Sealed(1));
@@ -379,6 +383,10 @@ fn reports_to_multicast_routers_are_no_drops_unless_a_rule_is_about_them() {
         assert_eq!(member.seal(&report), Outcome::Unheard);
     }
     let dropped = Outcome::Dropped(DropReason::NoPolicy);
-    assert_eq!(member.seal(&igmp(89)), dropped, "OSPF is missed");
-    assert_eq!(member.seal(&mld(128)), dropped, "an echo request is missed");
+    assert_eq!(member.seal(&igmp(89)), dropped, "OSPF counts as a drop");
+    assert_eq!(
+        member.seal(&mld(128)),
+        dropped,
+        "an echo request counts as a drop"
+    );
 }

@@ -70,7 +70,7 @@ fn a_large_packet_is_fragmented_before_it_is_sealed_unless_it_forbids_it() {
         assert_eq!(
             member.seal(&fits),
             Outcome::Sealed(1),
-            "the size it named passes"
+            "a packet of the reported MTU fits"
         );
         let one_more = Plan {
             payload: vec![3; largest - 27],
@@ -80,7 +80,7 @@ fn a_large_packet_is_fragmented_before_it_is_sealed_unless_it_forbids_it() {
         assert_eq!(
             member.seal(&one_more),
             Outcome::Dropped(DropReason::TooBig),
-            "and is the largest"
+            "a packet above the reported MTU is dropped"
         );
     }
 }

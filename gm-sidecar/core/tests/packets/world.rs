@@ -101,7 +101,7 @@ pub(crate) fn association(
         group: 0,
         association: 1,
         family,
-        key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 octets"),
+        key: KeyMaterial::new(Algorithm::Aes256Gcm, &[spi as u8; 36]).expect("36 bytes"),
         sender_id_bits: 24,
         sender_ids: vec![SenderId(sender)],
         volume: None,
@@ -161,7 +161,7 @@ impl Member {
             &mut self.registry,
             &RustCrypto,
         )
-        .expect("sound");
+        .expect("a valid data plane");
     }
 
     /// Recreates the default SAs, applies `change` to each, and installs them.

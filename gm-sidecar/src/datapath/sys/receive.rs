@@ -47,7 +47,7 @@ pub(in crate::datapath) fn receive(socket: RawFd, buffer: &mut [u8]) -> io::Resu
     let length =
         check_size(unsafe { libc::recvmsg(socket, &raw mut message, libc::MSG_DONTWAIT) })?;
     let source = socket_address(&name)
-        .ok_or_else(|| io::Error::other("the kernel named no source address"))?;
+        .ok_or_else(|| io::Error::other("recvmsg returned no source address"))?;
     let mut received = Received {
         length,
         segment: length,

@@ -251,7 +251,7 @@ impl Control {
         };
         assert!(
             self.used + space <= CONTROL,
-            "the room was counted for all control messages"
+            "control message buffer is too small"
         );
         // SAFETY: the assertion above keeps the header and the value that follows it within the
         // buffer. The header is aligned because the buffer is aligned and `CMSG_SPACE` rounds

@@ -121,7 +121,7 @@ impl Kernel {
             });
         source.ok_or_else(|| NetworkError::Refused {
             action: action(),
-            cause: "the route names no source address".to_owned(),
+            cause: "the route has no source address".to_owned(),
         })
     }
 }

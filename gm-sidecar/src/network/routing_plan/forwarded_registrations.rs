@@ -89,7 +89,7 @@ mod tests {
         };
         let named = entry(Origin::Local, key_server, 4500..=4500);
         assert_eq!(found(named.clone(), vec![Family::V4]), [wanted]);
-        assert_eq!(found(named, Vec::new()), [], "it forwards for nobody");
+        assert_eq!(found(named, Vec::new()), [], "forwarding is disabled");
         for other in [
             entry(Origin::Local, key_server, 848..=848),
             entry(Origin::Local, key_server, ANY_PORT),

@@ -100,7 +100,10 @@ fn a_replaced_pre_shared_key_is_taken_although_the_configuration_is_the_same() {
     further.configuration["groups"] = json!([answer.configuration["groups"][0], group]);
     assert!(enrolment.lacks_certificate(&further));
     let first = enrolment.understand(&answer).expect("valid");
-    assert!(first.made_anew.is_empty(), "it is new to us");
+    assert!(
+        first.made_anew.is_empty(),
+        "a group seen for the first time is not recreated"
+    );
     let mut again = answer.clone();
     for (origins, renewed) in [
         (vec![], vec![]),
@@ -116,7 +119,7 @@ fn a_replaced_pre_shared_key_is_taken_although_the_configuration_is_the_same() {
     mount(home, "0c");
     let update = enrolment.replaced().expect("another key");
     let Credentials::PreSharedKey(key) = &update.settings[0].credentials else {
-        panic!("it has no certificate");
+        panic!("expected a pre-shared key");
     };
     assert_eq!(key.as_bytes(), [12_u8; 32]);
 }
@@ -151,8 +154,8 @@ async fn whoever_answers_at_once_that_nothing_is_new_is_not_asked_again_at_once(
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
     let (updates, _feed) = mpsc::channel(1);
     let follower = tokio::spawn(enrolment.follow(updates));
-    let first = questions.recv().await.expect("a question");
-    let second = questions.recv().await.expect("another one");
+    let first = questions.recv().await.expect("first request");
+    let second = questions.recv().await.expect("second request");
     follower.abort();
     // Allow some slack, because the interval starts before the first request reaches the server.
     assert!(second.duration_since(first) >= LEAST_PERIOD / 2);

@@ -95,23 +95,24 @@ pub enum AdminError {
     /// This key server lost leadership while the change was pending, so the change may or may not
     /// be committed.
     #[error(
-        "this key server ceased to be the primary before the change was confirmed; it may still be made: look at the \
-         group's status before you repeat it"
+        "this key server ceased to be the primary before the change was confirmed; the change may \
+         still be applied, so check the group's status before retrying"
     )]
     Undecided,
     #[error("there is no group {0:?}")]
     GroupNotFound(String),
     #[error(
-        "there is no member {member:?} in group {group:?}; the member list shows identities and registration IDs, and one \
-         that is not registered is evicted by its identity with its kind, as in FQDN:web-0.shop.member.getvpn"
+        "there is no member {member:?} in group {group:?}; the member list shows identities and \
+         registration IDs. To evict an unregistered member, prefix its identity with the identity \
+         type, as in FQDN:web-0.shop.member.getvpn"
     )]
     MemberNotFound { group: String, member: String },
     /// No evicted identity matches the given name.
-    #[error(
-        "{member:?} is not evicted from group {group:?}; the list of evicted members shows who is"
-    )]
+    #[error("{member:?} is not evicted from group {group:?}; check the list of evicted members")]
     NotEvicted { group: String, member: String },
-    #[error("group {0:?} has no keys yet; it gets them as soon as its signing key is made")]
+    #[error(
+        "group {0:?} has no keys yet; they are created once its signing key has been generated"
+    )]
     NoKeys(String),
     /// The key is not valid for the group's signature algorithm.
     #[error("the signing key is not a PKCS#8 key for {0}")]
@@ -119,7 +120,7 @@ pub enum AdminError {
     #[error("{0}")]
     Refused(Refused),
     /// The change could not be planned.
-    #[error("the rekey could not be made: {0}")]
+    #[error("failed to plan the rekey: {0}")]
     Plan(String),
 }
 
@@ -190,7 +191,9 @@ impl AdminDesk {
             Outcome::Refused(refused) => Err(AdminError::Refused(*refused)),
             // The group got its first keys while the command was pending, so the administrator must
             // retry.
-            Outcome::Superseded => Err(AdminError::Plan("the group changed meanwhile".to_owned())),
+            Outcome::Superseded => Err(AdminError::Plan(
+                "the group was modified concurrently".to_owned(),
+            )),
             Outcome::Done
             | Outcome::Registered { .. }
             | Outcome::Rekeyed { .. }

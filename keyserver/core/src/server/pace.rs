@@ -107,7 +107,7 @@ mod tests {
             "another member"
         );
         assert_eq!(admitted(&mut pace, after(600_000), 7, "m-1"), 10);
-        assert_eq!(pace.whole.len(), 1, "the others may have all again");
+        assert_eq!(pace.whole.len(), 1, "full buckets should have been removed");
     }
 
     #[test]

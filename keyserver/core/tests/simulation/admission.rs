@@ -66,7 +66,11 @@ fn what_another_group_accepts_is_not_enough_for_a_member_of_this_one() {
         let used = world.member(number).proposal.map(|it| it.to_string());
         assert_eq!(used.as_deref(), Some(text));
     }
-    assert_eq!(world.member(4).registrations, 0, "no group accepts it");
+    assert_eq!(
+        world.member(4).registrations,
+        0,
+        "no group accepts member 4's proposal"
+    );
     // An IKE SA that was set up for the lenient group cannot be used to join the strict group
     // either.
     let (now, mut parameters) = (world.now, world.member(3).parameters());
@@ -107,7 +111,7 @@ fn a_proposal_that_two_groups_share_is_shown_by_both_and_taken_back_from_one() {
     assert_eq!(
         used.as_deref(),
         Some(STRONG),
-        "nobody accepts the other now"
+        "no group accepts the weak proposal any more"
     );
 }
 
@@ -158,7 +162,10 @@ fn comes_through_later(mut world: World, reason: &RejectReason) {
     };
     world.admin(request).expect("a rekey");
     world.advance(Duration::from_secs(2));
-    assert!(turned_away(&world, reason) > 1, "it has tried again");
+    assert!(
+        turned_away(&world, reason) > 1,
+        "member 4 should have retried"
+    );
     assert_eq!(world.member(4).registrations, 0);
     assert!(!world.member(1).rekeys.is_empty(), "members get new keys");
     assert!(
@@ -200,7 +207,11 @@ fn a_member_that_registers_without_end_does_not_use_up_the_sender_ids_of_the_oth
     assert_eq!(world.member(2).registrations, 2);
     assert_eq!(world.status().sender_ids_used, 12);
     world.advance(Duration::from_secs(6));
-    assert_eq!(storm(&mut world), 11, "it gets in again after a while");
+    assert_eq!(
+        storm(&mut world),
+        11,
+        "the rate limit should allow one more registration after a while"
+    );
 }
 
 // GET VPN row 222

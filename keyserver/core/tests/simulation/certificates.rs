@@ -68,7 +68,10 @@ fn a_member_whose_certificate_ended_is_told_so_and_gets_no_key_and_the_others_lo
         reasons[..2],
         [RekeyReason::KeyEncryptionKey, RekeyReason::Replaced]
     );
-    assert!(told.get() > 0, "it hears that it is out");
+    assert!(
+        told.get() > 0,
+        "the expired member should be notified of its exclusion"
+    );
     let ended = world.audit.iter().filter_map(|event| match event {
         AuditEvent::CertificateEnded { identity, .. } => Some(identity.as_str()),
         _ => None,
@@ -76,7 +79,10 @@ fn a_member_whose_certificate_ended_is_told_so_and_gets_no_key_and_the_others_lo
     // The events of all key servers are collected, but only the primary reports the expiry.
     assert_eq!(ended.collect::<Vec<_>>(), ["FQDN:late"]);
     let group = world.primary().state().group(GROUP_ID).expect("the group");
-    assert!(group.members.departed().is_empty(), "its leaf is free");
+    assert!(
+        group.members.departed().is_empty(),
+        "the expired member's key tree leaf should be freed"
+    );
     assert!(group.members.evicted().is_empty());
     certified(&mut world, 4, "late", 3_600);
     world.advance(Duration::from_secs(120));

@@ -49,7 +49,11 @@ fn each_trigger_alone_makes_one_rekey_with_its_own_reason() {
         then(&mut world);
         let all = world.rekeys();
         let new: Vec<_> = all[before..].iter().map(|rekey| rekey.reason).collect();
-        assert_eq!(world.member(1).rekeys.len(), new.len(), "members are told");
+        assert_eq!(
+            world.member(1).rekeys.len(),
+            new.len(),
+            "members should receive every rekey"
+        );
         new
     };
     // With a 20 s traffic key and one staged successor, exactly one more key is generated within 25
@@ -183,12 +187,19 @@ fn each_rekey_is_delivered_once_and_missed_also_by_who_registered_again_meanwhil
         });
         events.collect()
     };
-    assert!(silent(&world, true).is_empty(), "all wait for it");
+    assert!(
+        silent(&world, true).is_empty(),
+        "all deliveries should still be waiting for member 2"
+    );
     world.member(2).online = true;
     world.register_again(2, 1);
     world.advance(seconds(1));
     assert_eq!(silent(&world, true), [1; 3]);
-    assert_eq!(silent(&world, false), [1; 6], "the others hear of it");
+    assert_eq!(
+        silent(&world, false),
+        [1; 6],
+        "both secondaries should report each delivery"
+    );
 }
 
 // GET VPN row 90
@@ -218,15 +229,18 @@ fn a_member_that_never_acknowledges_leaves_the_table_and_gets_no_more_rekeys() {
     let removals = world.audit.iter().filter(|event| {
         matches!(event, AuditEvent::Removed { registration_ids, .. } if *registration_ids == [registration])
     });
-    assert_eq!(removals.count(), 1, "an event tells of it");
+    assert_eq!(removals.count(), 1, "expected one Removed audit event");
     assert_eq!(
         pushes.borrow().len(),
         threshold,
-        "as many rekeys as it may miss"
+        "the number of rekeys sent should equal the eviction threshold"
     );
     pushes.borrow_mut().clear();
     world.advance(seconds(60));
-    assert!(pushes.borrow().is_empty(), "nothing is sent to it any more");
+    assert!(
+        pushes.borrow().is_empty(),
+        "the removed member should get no more rekeys"
+    );
     assert!(world.member(1).rekeys.len() > 5);
 }
 
@@ -384,18 +398,30 @@ fn only_members_that_may_lack_the_access_list_have_it_repeated() {
         datagrams.iter().map(Vec::len).sum::<usize>() > LIST
     };
     states_list(&mut world);
-    assert!(!states_list(&mut world), "all have it");
+    assert!(
+        !states_list(&mut world),
+        "all members already have the access list"
+    );
     world.member(3).online = false;
     assert!(!states_list(&mut world));
-    assert!(!states_list(&mut world), "one is silent, and has it");
+    assert!(
+        !states_list(&mut world),
+        "the offline member already has the access list"
+    );
 
     policy.security_associations[0].rules.pop();
     world.put_policy(&policy).expect("accepted");
     world.advance(seconds(5));
-    assert!(states_list(&mut world), "one lacks the new one");
+    assert!(
+        states_list(&mut world),
+        "the offline member lacks the new access list"
+    );
     world.member(3).online = true;
     assert!(states_list(&mut world));
-    assert!(!states_list(&mut world), "it acknowledged");
+    assert!(
+        !states_list(&mut world),
+        "member 3 has acknowledged the new access list"
+    );
     let expected = world.member(1).access_list.clone();
     assert_eq!(world.member(3).access_list, expected);
 

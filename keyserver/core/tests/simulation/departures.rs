@@ -41,7 +41,7 @@ fn a_member_that_is_said_to_be_gone_is_sent_nothing_and_missed_by_no_rekey() {
     let left = world.audit.iter().filter(|event| {
         matches!(event, AuditEvent::Left { identity, .. } if identity == "FQDN:m-2.member.getvpn")
     });
-    assert_eq!(left.count(), 1, "an event tells of it");
+    assert_eq!(left.count(), 1, "expected one Left audit event");
 
     let sent = Rc::new(Cell::new(0));
     let seen = sent.clone();

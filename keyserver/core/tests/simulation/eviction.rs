@@ -33,7 +33,7 @@ fn an_evicted_member_opens_nothing_new_and_the_others_lose_nothing() {
     let current = world.member(1).outbound(now, 1).expect("a usable key");
     assert!(
         !held.contains(&current),
-        "the others send with a key it never had"
+        "the remaining members should use a key that the evicted member never had"
     );
     assert!(!world.member(5).opens(now, current));
     world.advance(Duration::from_secs(60));
@@ -192,9 +192,13 @@ fn who_is_not_registered_can_be_evicted_and_does_not_come_in() {
     assert_eq!(world.status().members, 2);
     world.advance(Duration::from_secs(3));
     let rekeys = world.rekeys().len();
-    evict(&mut world, "FQDN:m-3.member.getvpn").expect("evicted before");
+    evict(&mut world, "FQDN:m-3.member.getvpn").expect("a repeated eviction succeeds");
     world.advance(Duration::from_secs(3));
-    assert_eq!(world.rekeys().len(), rekeys, "no key changes twice for it");
+    assert_eq!(
+        world.rekeys().len(),
+        rekeys,
+        "a repeated eviction should not cause another rekey"
+    );
     world.expects_traffic = false;
     world.add(Member::new(3), 0);
     world.settle();
@@ -226,7 +230,7 @@ fn an_eviction_waits_for_the_first_keys_of_a_group() {
     };
     let leader = &mut world.nodes[0].server;
     let asked = leader.handle_admin(now, request, &mut world.entropy);
-    asked.expect("it waits for the keys");
+    asked.expect("the eviction is queued until the group has keys");
     world.makes_signing_keys = true;
     world.advance(Duration::from_secs(125));
     world.add(Member::new(1), 0);
@@ -284,7 +288,10 @@ fn admitted_later(keys_change_first: bool) -> (usize, bool) {
         .member(1)
         .outbound(now, 1)
         .expect("a key to send with");
-    assert!(world.member(2).opens(now, spi), "it reads what is sent now");
+    assert!(
+        world.member(2).opens(now, spi),
+        "member 2 should decrypt current traffic"
+    );
     let held = earlier
         .iter()
         .filter(|spi| world.member(2).opens(now, **spi))
@@ -301,7 +308,10 @@ fn admitted_later(keys_change_first: bool) -> (usize, bool) {
 fn who_is_admitted_after_a_change_of_all_keys_reads_nothing_from_before() {
     assert_eq!(admitted_later(true), (0, false));
     let (held, follows) = admitted_later(false);
-    assert!(held > 0 && follows, "without it, it would");
+    assert!(
+        held > 0 && follows,
+        "without a key change, the new member should hold the old keys"
+    );
 }
 
 #[test]

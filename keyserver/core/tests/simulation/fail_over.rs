@@ -71,7 +71,10 @@ fn a_new_primary_sends_the_same_octets_to_those_that_did_not_acknowledge() {
                 .entry(id)
                 .or_insert_with(|| datagram.payload.clone())
                 .clone();
-            assert_eq!(known, datagram.payload, "one Message ID, one content");
+            assert_eq!(
+                known, datagram.payload,
+                "datagrams with the same Message ID must be identical"
+            );
         }
         false
     });
@@ -122,7 +125,7 @@ fn what_a_primary_could_not_commit_is_not_done_when_it_is_back() {
     let asked = world.nodes[0]
         .server
         .handle_admin(now, request, &mut world.entropy)
-        .expect("it is the primary");
+        .expect("node 0 is the primary");
     world.settle();
     assert_eq!(world.nodes[0].server.poll_admin(), None);
     world.commits = usize::MAX;
@@ -134,7 +137,11 @@ fn what_a_primary_could_not_commit_is_not_done_when_it_is_back() {
         Some((asked, Err(AdminError::Undecided)))
     );
     world.advance(Duration::from_secs(30));
-    assert_eq!(world.status().members, 3, "another one decides by now");
+    assert_eq!(
+        world.status().members,
+        3,
+        "the former primary should not retry the deletion"
+    );
 }
 
 #[test]
@@ -161,6 +168,9 @@ fn two_that_both_think_they_lead_never_use_anything_twice() {
         .iter()
         .filter(|outcome| **outcome == keyserver_core::outcome::Outcome::Superseded)
         .count();
-    assert!(superseded > 0, "one of them was too late");
+    assert!(
+        superseded > 0,
+        "one of the two proposals should be superseded"
+    );
     crate::replication::assert_nothing_is_used_twice(&world);
 }

@@ -87,7 +87,7 @@ fn routers_get_the_same_keys_as_the_others_and_sender_ids_of_their_own() {
         rows.iter()
             .all(|row| row.gdoi == row.identity.starts_with("Address:"))
     );
-    let status = world.status().gdoi.expect("it admits GDOI");
+    let status = world.status().gdoi.expect("the group has GDOI enabled");
     assert_eq!(status.members, 3);
     assert!(status.losses.iter().any(|loss| loss.contains("quantum")));
 }
@@ -97,7 +97,11 @@ fn a_group_that_does_not_say_so_admits_no_router() {
     let mut policy = policy();
     policy.registration.gdoi = None;
     let mut world = world(201, &policy, 1, 1);
-    assert_eq!(world.router(1).refusal, None, "nothing answers GDOI");
+    assert_eq!(
+        world.router(1).refusal,
+        None,
+        "the key server should ignore GDOI while no group enables it"
+    );
 
     let mut other = self::policy();
     (other.name, other.group_id) = ("other".into(), GROUP_ID + 1);
@@ -128,7 +132,11 @@ fn the_limit_of_registrations_under_way_holds_for_routers_too() {
     };
     assert_eq!(registered(&world), 2);
     world.advance(Duration::from_secs(15));
-    assert_eq!(registered(&world), 5, "the others repeat their requests");
+    assert_eq!(
+        registered(&world),
+        5,
+        "the remaining routers should register by retransmitting"
+    );
 }
 
 #[test]
@@ -216,7 +224,7 @@ fn routers_go_on_when_another_member_is_evicted_or_the_signing_key_changes() {
     assert_eq!(
         world.status().signing_key.expect("a key").label,
         "next",
-        "it signs"
+        "the imported signing key should be active"
     );
     assert_same_keys(&mut world);
     assert!(
@@ -237,7 +245,14 @@ fn a_router_that_came_back_by_g_ikev2_reads_nothing_more_once_it_is_evicted() {
     member.identity = gikev2::wire::Identification::address(world.router(2).ip());
     world.add(member, 0);
     world.settle();
-    assert_eq!(world.status().gdoi.expect("it admits GDOI").members, 1);
+    assert_eq!(
+        world
+            .status()
+            .gdoi
+            .expect("the group has GDOI enabled")
+            .members,
+        1
+    );
     evict(&mut world, "Address:10.99.2.1");
     world.advance(Duration::from_secs(5));
     let now = world.now;
@@ -272,7 +287,7 @@ fn routers_can_be_admitted_and_shut_out_later() {
     world.advance(Duration::from_secs(5));
     assert!(
         world.router(1).keys.is_empty(),
-        "it was told to forget them"
+        "the router should have deleted its keys"
     );
     world.advance(Duration::from_secs(60));
     let failure = world.router(1).failure.as_ref();

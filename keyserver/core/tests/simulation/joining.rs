@@ -152,7 +152,7 @@ fn each_association_has_a_key_with_its_own_spi_and_lifetime() {
     world.join(1);
     let now = world.now;
     let member = world.member(1);
-    assert_eq!(member.keys.len(), 2, "a map by SPI");
+    assert_eq!(member.keys.len(), 2, "expected two keys with distinct SPIs");
     assert_eq!(member.rekey_sas, 1);
     let lifetime = |association| {
         let key = member
@@ -184,7 +184,7 @@ fn members_register_by_unicast_also_where_rekeys_are_multicast() {
     assert_eq!(
         kinds.take().into_iter().collect::<Vec<_>>(),
         [(false, false)],
-        "a registration is exchanged with one key server"
+        "registration should use only unicast"
     );
     world.expects_traffic = true;
     world.advance(seconds(60));
@@ -324,7 +324,10 @@ fn the_pseudotime_that_a_member_gets_is_that_of_the_key_servers() {
     world.advance(seconds(1_234));
     world.add(Member::new(2), 2);
     world.settle();
-    let (told, at) = world.member(2).pseudotime.expect("told");
+    let (told, at) = world
+        .member(2)
+        .pseudotime
+        .expect("the member received a pseudotime");
     assert_eq!(at, world.now);
     let ours = world.status().pseudotime_ms;
     assert!(ours > 1_230_000);
@@ -385,7 +388,7 @@ fn two_associations_that_change_places_change_the_key_of_what_both_match_in_one_
         let now = world.now;
         let member = world.member(1);
         let AccessAction::Permit { association } = member.access_list.entries[0].action else {
-            panic!("only permits");
+            panic!("expected a Permit entry");
         };
         member.outbound(now, association).expect("a key")
     };

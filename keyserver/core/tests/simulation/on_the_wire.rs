@@ -55,8 +55,16 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     sent.borrow_mut().clear();
     world.member(8).online = false;
     world.advance(seconds(3_000));
-    assert_eq!(*sent.borrow(), Vec::<u8>::new(), "nobody asks anybody");
-    assert_eq!(world.status().members, 8, "silence alone means nothing");
+    assert_eq!(
+        *sent.borrow(),
+        Vec::<u8>::new(),
+        "no datagrams should be sent between rekeys"
+    );
+    assert_eq!(
+        world.status().members,
+        8,
+        "an offline member should stay registered until it misses rekeys"
+    );
     rekey(&mut world);
     world.advance(seconds(10));
     let rekeying = [REKEY, ACKNOWLEDGEMENT];
@@ -66,7 +74,7 @@ fn between_two_rekeys_key_servers_and_members_send_nothing_to_each_other() {
     world.settle();
     assert!(
         sent.borrow().contains(&OPENING),
-        "the watch sees what is sent"
+        "the capture should record a new registration"
     );
 }
 
@@ -107,8 +115,14 @@ fn spread(transport: RekeyTransport) -> Duration {
         assert!(world.now < begun + seconds(60), "{}", installed.len());
         world.advance(Duration::from_millis(5));
     }
-    let first = installed.values().min().expect("somebody");
-    let last = installed.values().max().expect("somebody");
+    let first = installed
+        .values()
+        .min()
+        .expect("at least one member installed the rekey");
+    let last = installed
+        .values()
+        .max()
+        .expect("at least one member installed the rekey");
     *last - *first
 }
 

@@ -92,7 +92,11 @@ fn associations_come_and_go() {
     policy.security_associations.push(second);
     world.put_policy(&policy).expect("accepted");
     world.advance(Duration::from_secs(2));
-    assert_eq!(world.member(1).associations(), [2, 1], "in their order");
+    assert_eq!(
+        world.member(1).associations(),
+        [2, 1],
+        "SAs should be listed in policy order"
+    );
     world.expects_traffic = true;
     world.advance(Duration::from_secs(60));
     policy.security_associations.remove(0);
@@ -152,7 +156,10 @@ fn the_status_tells_when_something_has_no_key_any_more() {
     world.advance(Duration::from_secs(60));
     let status = world.status();
     assert_eq!(status.keys_left_ms, Some(0));
-    assert!(!status.traffic_keys.is_empty(), "the other ones last");
+    assert!(
+        !status.traffic_keys.is_empty(),
+        "the long-lived SA should still have keys"
+    );
 }
 
 #[test]
@@ -176,7 +183,7 @@ fn another_sender_id_width_begins_a_new_epoch() {
     let missed = |event: &AuditEvent| matches!(event, AuditEvent::Delivered { silent: 1.., .. });
     assert!(
         !world.audit.iter().any(missed),
-        "they heard of it, and registered again for that reason"
+        "re-registering after the epoch rekey should not count as a missed rekey"
     );
 }
 

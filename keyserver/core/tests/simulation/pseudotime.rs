@@ -30,9 +30,9 @@ fn ask_with(
     let receiver = member.receiver.as_ref().expect("registered");
     let mut question = receiver
         .ask_pseudotime(nonce, estimate_ms)
-        .expect("a question");
+        .expect("a pseudotime query");
     if spoilt {
-        *question.last_mut().expect("octets") ^= 1;
+        *question.last_mut().expect("a non-empty query") ^= 1;
     }
     let local = server_address(node);
     let server = &mut world.nodes[node].server;
@@ -56,12 +56,20 @@ fn a_member_is_told_the_pseudotime_by_every_key_server_that_knows_it_and_by_no_o
     let ours = world.status().pseudotime_ms;
     assert!(ours > 99_000);
     for node in 0..3 {
-        let told = ask(&mut world, node, 5, false).expect("an answer");
+        let told = ask(&mut world, node, 5, false).expect("a response");
         assert!(told.abs_diff(ours) < 1_000, "{told} and {ours}");
-        assert_eq!(ask(&mut world, node, 6, true), None, "not the member's");
+        assert_eq!(
+            ask(&mut world, node, 6, true),
+            None,
+            "a query that fails authentication should be ignored"
+        );
     }
     world.elect(None);
-    assert_eq!(ask(&mut world, 0, 7, false), None, "it may be cut off");
+    assert_eq!(
+        ask(&mut world, 0, 7, false),
+        None,
+        "a key server without a quorum should not respond"
+    );
 }
 
 #[test]
@@ -128,7 +136,7 @@ fn a_member_that_is_ahead_has_everybody_told_the_time_and_one_that_was_just_told
     assert_eq!(world.rekeys().len(), before);
     for nonce in 3..6 {
         let ours = world.status().pseudotime_ms;
-        let told = ask_with(&mut world, 0, nonce, ours + 15_000, false).expect("an answer");
+        let told = ask_with(&mut world, 0, nonce, ours + 15_000, false).expect("a response");
         assert!(told.abs_diff(ours) < 1_000);
         world.advance(Duration::from_secs(5));
         assert_eq!(world.rekeys().len(), before + 1);

@@ -151,7 +151,7 @@ fn joins(capabilities: Vec<Proposal>) -> bool {
     assert_eq!(
         member.refusal.is_none(),
         member.registrations == 1,
-        "admitted or refused"
+        "the member should be either registered or rejected"
     );
     assert!(matches!(
         member.refusal,
@@ -320,7 +320,11 @@ fn nothing_is_granted_before_it_is_committed() {
         .state()
         .group(crate::world::GROUP_ID)
         .map(|group| group.sender_ids.used());
-    assert_eq!(used, Some(1), "proposed several times, granted once");
+    assert_eq!(
+        used,
+        Some(1),
+        "a retried proposal should allocate only one Sender-ID"
+    );
 }
 
 #[test]
@@ -342,7 +346,7 @@ fn a_full_sender_id_space_begins_a_new_epoch_with_all_keys_new() {
     assert_eq!(world.member(1).refusal, Some(Refusal::RegistrationFailed));
     assert!(
         world.member(1).excluded,
-        "everybody is told to register again"
+        "all members should be required to re-register"
     );
     world.register_again(1, 0);
     world.settle();
@@ -404,7 +408,7 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
             registration_id, ..
         } = register(&mut world, number)
         else {
-            panic!("member {number} is refused");
+            panic!("member {number} was rejected");
         };
         // Remove every fifth member, so that almost all inner keys of the tree must be replaced.
         if number % 5 == 0 {

@@ -125,7 +125,7 @@ fn a_key_of_which_a_member_used_its_volume_is_replaced_early_once_and_without_a_
         assert_eq!(
             count(&world),
             1,
-            "others that used it up as well change nothing"
+            "a second report for the same key should not cause another rekey"
         );
         world.advance(Duration::from_secs(60));
         assert_eq!(count(&world), 1);
@@ -191,7 +191,11 @@ fn the_key_encryption_key_is_replaced_before_its_end() {
     };
     let before = spi(&mut world);
     world.advance(Duration::from_secs(280));
-    assert_eq!(spi(&mut world), before, "not long before its end");
+    assert_eq!(
+        spi(&mut world),
+        before,
+        "the KEK should only be replaced shortly before it expires"
+    );
     world.advance(Duration::from_secs(15));
     assert_ne!(spi(&mut world), before);
     world.advance(Duration::from_secs(1_200));
@@ -266,7 +270,7 @@ fn a_group_without_key_servers_goes_on_until_its_prestaged_key_ends() {
     assert_eq!(
         world.member(1).outbound(now, 1),
         None,
-        "nothing is sent with an ended key"
+        "an expired key must not be used for sending"
     );
     world.restart(0);
     world.expects_traffic = true;

@@ -19,17 +19,17 @@ pub(crate) fn assert_nothing_is_used_twice(world: &World) {
     let mut messages = BTreeMap::new();
     for rekey in world.rekeys() {
         for key in &rekey.traffic_keys {
-            assert!(spis.insert(key.spi), "SPI {} twice", key.spi);
+            assert!(spis.insert(key.spi), "SPI {} was reused", key.spi);
             assert!(
                 materials.insert(key.keying_material.as_bytes().to_vec()),
-                "keying material twice"
+                "TEK keying material was reused"
             );
         }
         if let Some(sa) = &rekey.rekey_sa {
-            assert!(rekey_spis.insert(sa.spi), "Rekey SA SPI twice");
+            assert!(rekey_spis.insert(sa.spi), "a Rekey SA SPI was reused");
             assert!(
                 materials.insert(sa.keying_material.as_bytes().to_vec()),
-                "keying material twice"
+                "KEK keying material was reused"
             );
         }
         if let Some(message) = &rekey.message {
@@ -38,7 +38,7 @@ pub(crate) fn assert_nothing_is_used_twice(world: &World) {
                 messages
                     .insert((message.spi, message.message_id), datagrams)
                     .is_none(),
-                "Message ID twice"
+                "a Message ID was reused"
             );
         }
     }
@@ -48,7 +48,7 @@ pub(crate) fn assert_nothing_is_used_twice(world: &World) {
         match event {
             AuditEvent::Registered { sender_ids, .. } => {
                 for id in sender_ids {
-                    assert!(granted.insert((epoch, *id)), "Sender-ID {id} twice");
+                    assert!(granted.insert((epoch, *id)), "Sender-ID {id} was reused");
                 }
             }
             AuditEvent::Rekeyed {

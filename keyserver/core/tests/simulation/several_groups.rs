@@ -108,7 +108,11 @@ fn who_may_join_one_group_may_not_join_another() {
     world.member(1).group = 100;
     world.register_again(1, 0);
     world.settle();
-    assert_eq!(world.member(1).registrations, 1, "its own group is open");
+    assert_eq!(
+        world.member(1).registrations,
+        1,
+        "the member should be able to join its own group"
+    );
 }
 
 #[test]
@@ -129,6 +133,10 @@ fn a_certificate_does_not_do_where_a_group_wants_a_pre_shared_key() {
         assert_eq!(world.decides(1, Name::Host), by_certificate);
         world.add(Member::new(2), 0);
         world.settle();
-        assert_eq!(world.member(2).registrations, 1, "{kind} by its key");
+        assert_eq!(
+            world.member(2).registrations,
+            1,
+            "{kind} should admit a member with a pre-shared key"
+        );
     }
 }

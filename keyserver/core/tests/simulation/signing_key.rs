@@ -42,7 +42,11 @@ fn the_first_policy_makes_one_key_at_the_primary_and_every_key_server_holds_it()
     world.put_policy(&policy()).expect("accepted");
     world.settle();
     assert_all_agree(&world);
-    assert_eq!(world.signing_keys_made_at, [0], "the primary made it");
+    assert_eq!(
+        world.signing_keys_made_at,
+        [0],
+        "only the primary should generate a key"
+    );
 }
 
 // GET VPN rows 197, 199
@@ -54,16 +58,24 @@ fn fingerprints_converge_when_key_servers_are_added_and_when_the_key_is_replaced
     let made = assert_all_agree(&world);
 
     let added = [world.add_key_server(), world.add_key_server()];
-    assert_eq!(at_each(&world)[1..], [None, None], "one of three has it");
+    assert_eq!(
+        at_each(&world)[1..],
+        [None, None],
+        "the new key servers should not have the key yet"
+    );
     for index in added {
         world.nodes[index].follows = true;
     }
     world.advance(Duration::from_secs(1));
-    assert_eq!(assert_all_agree(&world), made, "the one there is");
+    assert_eq!(
+        assert_all_agree(&world),
+        made,
+        "the new key servers should get the existing key"
+    );
     assert_eq!(
         world.signing_keys_made_at.len(),
         1,
-        "none was made for them"
+        "no key should be generated for the new key servers"
     );
 
     let private_key = crate::world::ed25519_key(&mut world.entropy);
@@ -73,7 +85,7 @@ fn fingerprints_converge_when_key_servers_are_added_and_when_the_key_is_replaced
         private_key,
         overwrite: true,
     };
-    world.admin(request).expect("taken");
+    world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(30));
     assert_ne!(assert_all_agree(&world), made);
 }
@@ -140,10 +152,14 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
         is_deaf.get() && datagram.remote.ip() == address && datagram.payload.get(18) == Some(&41)
     });
     let request = rotation(&mut world, "second");
-    world.admin(request).expect("taken");
+    world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(5));
     let under_way = ("rekey".to_owned(), Some("second".to_owned()));
-    assert_eq!(labels(&mut world), under_way, "the old key is still there");
+    assert_eq!(
+        labels(&mut world),
+        under_way,
+        "the old signing key should still be active"
+    );
     // A member that joins now receives the next signing key at registration.
     world.add(Member::new(6), 1);
     world.settle();
@@ -153,7 +169,7 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
     assert_eq!(
         labels(&mut world),
         ("second".to_owned(), None),
-        "the next rekey told the last one"
+        "the next rekey should deliver the key to the last member"
     );
     assert_all_agree(&world);
     assert_no_rekey_was_refused(&world);
@@ -167,7 +183,7 @@ fn a_new_key_signs_only_when_every_member_knows_it_and_no_rekey_is_refused() {
     for round in 0..10 {
         let label = format!("round-{round}");
         let request = rotation(&mut world, &label);
-        world.admin(request).expect("taken");
+        world.admin(request).expect("the key import succeeds");
         world.advance(Duration::from_secs(60));
         assert_eq!(labels(&mut world), (label, None));
     }
@@ -185,7 +201,7 @@ fn where_nobody_acknowledges_a_new_key_signs_when_no_older_traffic_key_is_left()
     world.expects_traffic = true;
     let held: Vec<_> = world.member(1).keys.keys().copied().collect();
     let request = rotation(&mut world, "second");
-    world.admin(request).expect("taken");
+    world.admin(request).expect("the key import succeeds");
     while held
         .iter()
         .any(|spi| world.member(1).keys.contains_key(spi))
@@ -208,7 +224,7 @@ fn a_key_that_is_to_follow_is_taken_back_by_importing_the_present_one() {
     let present = group.signing_key.clone().expect("a key");
     world.loses = Box::new(|datagram| datagram.payload.get(18) == Some(&41));
     let request = rotation(&mut world, "second");
-    world.admin(request).expect("taken");
+    world.admin(request).expect("the key import succeeds");
     world.loses = Box::new(|_| false);
     let request = AdminRequest::ImportSigningKey {
         group: GROUP.to_owned(),
@@ -216,7 +232,7 @@ fn a_key_that_is_to_follow_is_taken_back_by_importing_the_present_one() {
         private_key: present.private_key,
         overwrite: false,
     };
-    world.admin(request).expect("taken");
+    world.admin(request).expect("the key import succeeds");
     world.advance(Duration::from_secs(60));
     assert_eq!(labels(&mut world), ("rekey".to_owned(), None));
     assert_no_rekey_was_refused(&world);
@@ -237,7 +253,10 @@ fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_ev
         world.commits = entries;
         world.ask(0, request);
         world.settle();
-        assert_eq!(world.commits, 0, "it was under way");
+        assert_eq!(
+            world.commits, 0,
+            "the rotation should have used all allowed commits"
+        );
         world.kill(0);
         world.commits = usize::MAX;
         world.elect(Some(1));
@@ -246,17 +265,24 @@ fn a_rotation_whose_primary_dies_at_any_entry_of_the_log_leaves_one_whole_key_ev
         world.advance(Duration::from_secs(1));
 
         let now = assert_all_agree(&world);
-        assert_eq!(now == old, entries == 0, "nothing, or all of it");
+        assert_eq!(
+            now == old,
+            entries == 0,
+            "the rotation should complete if and only if the import was committed"
+        );
         for node in &world.nodes {
             let group = node.server.state().group(GROUP_ID).expect("the group");
             let key = group.signing_key.as_ref().expect("a key");
             let public = signing::public_key(&key.private_key, key.algorithm);
-            assert_eq!(public.expect("a whole key"), key.public_key);
+            assert_eq!(public.expect("a valid private key"), key.public_key);
             assert_eq!(group.next_signing_key, None);
         }
         let before = world.member(1).rekeys.len();
         world.advance(Duration::from_secs(25));
-        assert!(world.member(1).rekeys.len() > before, "rekeys go on");
+        assert!(
+            world.member(1).rekeys.len() > before,
+            "rekeys should continue"
+        );
         assert_no_rekey_was_refused(&world);
     }
 }

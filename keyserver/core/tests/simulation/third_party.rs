@@ -129,14 +129,21 @@ fn each_algorithm_of_the_group_must_be_among_those_that_a_member_names_of_its_ty
         let mut unable = able.clone();
         let transforms = &mut unable[proposal].transforms;
         let same_type = |it: &&mut Transform| it.transform_type == other.transform_type;
-        *transforms.iter_mut().find(same_type).expect("one") = other.clone();
+        *transforms
+            .iter_mut()
+            .find(same_type)
+            .expect("a transform of the same type") = other.clone();
         let cause = Some(RefusalCause::Capabilities);
         assert_eq!(refused(&plain(), &unable), cause, "{other:?}");
         unable[proposal]
             .transforms
             .push(able[proposal].transforms[0].clone());
         if other.transform_type == TransformType::ENCRYPTION {
-            assert_eq!(refused(&plain(), &unable), None, "{other:?} is not all");
+            assert_eq!(
+                refused(&plain(), &unable),
+                None,
+                "listing {other:?} next to the group's cipher should be accepted"
+            );
         }
     }
 }

@@ -66,7 +66,11 @@ fn a_minority_registers_members_with_the_keys_that_are_committed_and_makes_none(
     let rekeys = world.rekeys().len();
     world.advance(Duration::from_secs(60));
     assert!(world.rekeys().len() >= rekeys + 3);
-    assert_eq!(world.nodes[3].server.state(), &state, "nothing was made");
+    assert_eq!(
+        world.nodes[3].server.state(),
+        &state,
+        "the minority's state should not change"
+    );
     assert_eq!(*world.nodes[3].server.role(), Role::NoQuorum);
     world.add(Member::new(7), 4);
     come_back(&mut world, 7, 4);
@@ -89,7 +93,10 @@ fn members_hear_that_there_is_a_quorum_again_and_the_audit_trail_tells_all_of_it
     world.add(Member::new(6), 3);
     come_back(&mut world, 6, 3);
     world.advance(Duration::from_secs(9));
-    assert!(!world.member(6).ike_sa_closed, "only this tells it");
+    assert!(
+        !world.member(6).ike_sa_closed,
+        "the IKE SA should stay up until the quorum returns"
+    );
     world.reunite();
     world.advance(Duration::from_secs(1));
     assert!(world.member(6).ike_sa_closed);
@@ -149,7 +156,10 @@ fn no_sender_id_is_granted_twice_with_a_key_whatever_happens_to_key_servers() {
         alone += u32::from(role == Role::NoQuorum);
         for spi in member.keys.keys() {
             for id in &member.sender_ids {
-                assert!(granted.insert((*spi, *id)), "round {round}: {id} twice");
+                assert!(
+                    granted.insert((*spi, *id)),
+                    "round {round}: Sender-ID {id} was reused"
+                );
             }
         }
     }
@@ -266,7 +276,11 @@ fn whoever_reaches_a_key_server_with_a_quorum_is_not_kept_by_one_without() {
         assert_eq!(refusal, Some(Refusal::RegistrationFailed));
         world.register_again(number, 0);
         world.settle();
-        assert_eq!(world.member(number).rekey_sas, 1, "it hears of rekeys");
+        assert_eq!(
+            world.member(number).rekey_sas,
+            1,
+            "the member should have a Rekey SA"
+        );
     }
     let told = world.nodes[3].server.group_status(world.now, GROUP);
     assert_eq!(told.map(|status| status.members_without_quorum), Some(0));
@@ -333,9 +347,9 @@ fn two_to_eight_key_servers_survive_the_loss_of_one() {
             come_back(&mut world, 5, 1);
         }
         world.settle();
-        assert_eq!(world.member(5).registrations, 1, "of {count}");
+        assert_eq!(world.member(5).registrations, 1, "with {count} key servers");
         let now = world.now;
         let spi = world.member(5).outbound(now, 1).expect("a key");
-        assert!(world.member(1).opens(now, spi), "of {count}");
+        assert!(world.member(1).opens(now, spi), "with {count} key servers");
     }
 }

@@ -125,7 +125,7 @@ fn take(view: &mut View, step: Step) {
                 };
             }
         }
-        other => panic!("no step of a removal: {other:?}"),
+        other => panic!("unexpected step during a removal: {other:?}"),
     }
 }
 
@@ -152,7 +152,11 @@ fn a_removed_data_directory_is_not_taken_in_again_and_an_empty_one_of_its_name_i
     while let Some(step) = removal_step(&view, "ks-4").expect("no obstacle") {
         take(&mut view, step);
     }
-    assert_eq!(next_step(&view), None, "the old one still answers");
+    assert_eq!(
+        next_step(&view),
+        None,
+        "a removed node must not be added again"
+    );
     view.answers[3] = hello(44, "ks-4");
     assert_eq!(
         next_step(&view),

@@ -32,7 +32,7 @@ pub enum CallError {
     #[error("not connected: {0}")]
     Unreachable(String),
     /// No response arrived in time. The peer may have processed the request.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("no response within {} ms", .0.as_millis())]
     TimedOut(Duration),
     /// The connection closed before the response arrived. The peer may have processed the request.
     #[error("the connection was closed: {0}")]
@@ -100,7 +100,7 @@ impl Connection {
                     }
                     "no longer needed".to_owned()
                 } => why,
-                _ = closed.wait_for(Option::is_some) => "given up".to_owned(),
+                _ = closed.wait_for(Option::is_some) => "closed locally".to_owned(),
             };
             ends.close(why);
         });
@@ -206,7 +206,7 @@ impl Shared {
     fn close_if_silent(&self) {
         let since = *lock(&self.silent_since);
         if since.is_some_and(|since| runtime::clock::now().duration_since(since) >= SILENCE) {
-            self.close("the peer stopped answering".to_owned());
+            self.close("the peer stopped responding".to_owned());
         }
     }
 }

@@ -159,27 +159,27 @@ pub enum ProposalRefusal {
 pub enum Refusal {
     /// The two nodes belong to different clusters.
     #[error(
-        "it belongs to incarnation {0}, not to ours: the data of two formations is never mixed"
+        "the peer belongs to incarnation {0}, which is a different Raft cluster; the state of two clusters cannot be merged"
     )]
     Incarnation(Incarnation),
     /// A sender without a cluster ID sent a request other than hello.
-    #[error("it takes nothing from a key server that belongs to no incarnation yet")]
+    #[error("the peer accepts only hello requests from a key server that has not joined a cluster")]
     NoIncarnation,
     /// The node at this address has a different node ID than the frame's target.
-    #[error("node {0:016x} answers at this address; the expected one lost its volume or moved")]
+    #[error("found node {0:016x} at this address; the expected node lost its volume or moved")]
     OtherNode(NodeId),
     /// An administrator removed the sender from the cluster.
     #[error(
         "this key server was removed from the group; delete it, or empty its dataDirectory to let it join again"
     )]
     Removed,
-    #[error("its consensus has stopped: {0}")]
+    #[error("Raft has stopped on the peer: {0}")]
     Stopped(String),
     /// A snapshot chunk arrived out of sequence.
     #[error("the snapshot transfer was interrupted")]
     SnapshotOrder,
     /// The peer failed to persist the cluster ID.
-    #[error("its store refuses: {0}")]
+    #[error("the peer cannot store the cluster ID: {0}")]
     Store(String),
 }
 
@@ -188,15 +188,15 @@ pub enum Refusal {
 pub(crate) enum FrameError {
     #[error("connection failed")]
     Io(#[from] std::io::Error),
-    #[error("frame of {0} octets is longer than {LONGEST}")]
+    #[error("frame of {0} bytes exceeds the limit of {LONGEST}")]
     TooLong(usize),
-    #[error("a frame was not there within {} s", PATIENCE.as_secs())]
+    #[error("frame transfer timed out after {} s", PATIENCE.as_secs())]
     Late,
-    #[error("too much arrives at the same time, and this frame is the most of it")]
+    #[error("memory limit for incoming frames exceeded; dropping the largest frame")]
     TooMuch,
-    #[error("frame version {0}, this program knows {VERSION}")]
+    #[error("unsupported frame version {0}; expected {VERSION}")]
     Version(u8),
-    #[error("frame cannot be read: {0}")]
+    #[error("cannot decode frame: {0}")]
     Layout(#[from] postcard::Error),
 }
 

@@ -145,5 +145,5 @@ impl Peers {
 }
 
 pub(crate) fn unexpected() -> CallError {
-    CallError::Closed("the answer is of another kind than the question".to_owned())
+    CallError::Closed("the response type does not match the request".to_owned())
 }

@@ -140,7 +140,7 @@ impl Keeper {
             self.say(true, "");
             let cause = tokio::select! {
                 why = end_of(&current) => return why,
-                () = current.connection.renewal_asked() => "the peer asks for it",
+                () = current.connection.renewal_asked() => "requested by the peer",
                 () = changed(&mut self.tls) => {
                     current.ends = current.ends.min(runtime::clock::now() + PATIENCE);
                     "new credentials"
@@ -223,7 +223,7 @@ async fn end_of(proven: &Proven) -> String {
     tokio::select! {
         why = proven.connection.closed() => why,
         () = tokio::time::sleep_until(proven.ends.into()) => {
-            let why = "its certificate has ended, or its credentials were replaced and no other connection could be made";
+            let why = "the peer's certificate expired, or the local credentials changed and reconnecting failed";
             proven.connection.close(why);
             why.to_owned()
         }

@@ -16,7 +16,10 @@ const HEAD_START: Duration = Duration::from_millis(200);
 pub(super) async fn reach(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let mut left = addresses.iter().copied();
     let mut attempts = JoinSet::new();
-    let mut refusal = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut refusal = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolved to no addresses",
+    );
     loop {
         if let Some(address) = left.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -62,7 +65,7 @@ mod tests {
         let second = listener.local_addr().expect("bound");
         let both = [first, second];
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, reach(&both)).await;
-        let stream = stream.expect("in the time of one attempt");
+        let stream = stream.expect("connects within CONNECT_TIMEOUT");
         assert_eq!(stream.expect("connected").peer_addr().ok(), Some(second));
     }
 

@@ -74,11 +74,11 @@ impl Resolver {
         self.under_way = None;
         let what = match result {
             Ok(Ok(addresses)) if !addresses.is_empty() => return Ok(addresses),
-            Ok(Ok(_)) => "it has no address".to_owned(),
+            Ok(Ok(_)) => "no addresses found".to_owned(),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        let why = format!("the name in {} cannot be looked up: {what}", self.address);
+        let why = format!("cannot resolve {}: {what}", self.address);
         Err(io::Error::new(io::ErrorKind::NotFound, why))
     }
 }

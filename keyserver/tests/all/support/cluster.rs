@@ -309,14 +309,11 @@ impl Cluster {
     /// Waits until the stopped key server `index` has released its store and its port.
     pub(crate) async fn released(&self, index: usize) {
         let lock = std::fs::File::open(self.directory(index).join("keyserver.lock")).expect("made");
-        until("its tasks have let go of the store", || {
-            lock.try_lock().ok()
-        })
-        .await;
+        until("the store is unlocked", || lock.try_lock().ok()).await;
         // Unlock explicitly. A process that another test is spawning briefly inherits the file
         // descriptor and would keep the lock held.
         lock.unlock().expect("held");
-        until("its tasks have let go of the port", || {
+        until("the Raft port is free", || {
             TcpListener::bind(self.addresses[index]).ok()
         })
         .await;
@@ -357,7 +354,7 @@ impl Cluster {
 
     /// Waits until all running key servers applied exactly `expected`.
     pub(crate) async fn converged(&self, expected: &[Vec<u8>]) {
-        until("all key servers applied the same", || {
+        until("all key servers have applied the expected commands", || {
             self.running()
                 .all(|(_, node)| node.journal.commands() == expected)
                 .then_some(())

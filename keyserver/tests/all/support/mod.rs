@@ -25,7 +25,7 @@ pub(crate) async fn within(limit: Duration, mut measure: impl AsyncFnMut() -> Du
     let mut took = Vec::new();
     while took.len() < 4 {
         let last = measure().await;
-        println!("{last:?}, and may take {limit:?}");
+        println!("took {last:?}, limit {limit:?}");
         if last < limit {
             return;
         }

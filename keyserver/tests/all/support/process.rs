@@ -142,8 +142,8 @@ impl Processes {
     /// Waits until key server `index` exits on its own.
     pub(crate) async fn ended(&mut self, index: usize) -> ExitStatus {
         let child = self.children[index].as_mut().expect("it runs");
-        let what = format!("key server {index} has ended");
-        let status = until(&what, || child.try_wait().expect("it can be asked")).await;
+        let what = format!("key server {index} has exited");
+        let status = until(&what, || child.try_wait().expect("try_wait succeeds")).await;
         self.children[index] = None;
         status
     }
@@ -199,7 +199,7 @@ impl Processes {
             }
             assert!(
                 runtime::clock::now() < deadline,
-                "key server {index} does not say {words:?}:\n{log}"
+                "key server {index} did not log {words:?}:\n{log}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -264,7 +264,7 @@ impl Processes {
         let text = std::fs::read_to_string(format!("/proc/{id}/stat")).expect("it runs");
         // `utime` and `stime`, in ticks, are fields 14 and 15. Field 2 (`comm`) ends at the last
         // parenthesis.
-        let fields = text.rsplit_once(") ").expect("its form").1;
+        let fields = text.rsplit_once(") ").expect("a valid stat line").1;
         let ticks: u64 = fields
             .split(' ')
             .skip(11)

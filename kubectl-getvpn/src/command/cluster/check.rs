@@ -45,7 +45,7 @@ impl Session {
         if tables && findings.is_empty() {
             let count = |part: fn(&Snapshot) -> usize| facts.values().map(part).sum::<usize>();
             say!(
-                "nothing is wrong: {} resources, {} pods, {} members were looked at",
+                "nothing is wrong: {} resources, {} pods, {} members checked",
                 count(|facts| facts.resources.len()),
                 count(|facts| facts.pods.len()),
                 count(|facts| facts.members.len())
@@ -88,7 +88,7 @@ impl Session {
             };
             match there.facts().await {
                 Err(error) if error.is_forbidden() => {
-                    runtime::complain!("note: namespace {namespace} is left out: {error}");
+                    runtime::complain!("note: skipping namespace {namespace}: {error}");
                 }
                 facts => all.extend(facts?),
             }
@@ -133,12 +133,12 @@ impl Session {
         }
         if unasked_servers > 0 {
             runtime::complain!(
-                "note: the key servers of {unasked_servers} groups were not asked: that needs the right to `get` the Secrets GROUP-admin and to `create` pods/portforward"
+                "note: the key servers of {unasked_servers} groups were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward"
             );
         }
         if unasked_members > 0 {
             runtime::complain!(
-                "note: {unasked_members} members were not asked: that needs the right to `create` pods/exec"
+                "note: {unasked_members} members were not queried: this requires permission to `create` pods/exec"
             );
         }
         if let Some(note) = oversight::add(to, &mut all).await? {
@@ -193,7 +193,7 @@ impl Session {
         let operator = self.operator(operator_namespace).await;
         if let Err(error) = &operator {
             runtime::complain!(
-                "note: the file will lack the operator: {error}. Name its namespace with --operator-namespace, or ask someone who may read pods there"
+                "note: the support bundle will not include the operator: {error}. Specify its namespace with --operator-namespace, or ask someone who may read pods there"
             );
         }
         let out = private_file::create(path).map_err(ClusterError::file("create", path))?;
@@ -229,7 +229,7 @@ impl Session {
             .map_err(&written)?;
         let files = dump.finish().map_err(&written)?;
         say!(
-            "{}: {files} files, {} findings. No Secret was read for it; look through it before you give it away.",
+            "{}: {files} files, {} findings. The bundle contains no Secrets; review it before sharing.",
             path.display(),
             findings.len()
         );
@@ -244,7 +244,7 @@ impl Session {
         let parameters = last_lines(container(pod), LOG_LINES);
         let pods = self.connection.within(namespace).named::<Pod>();
         let text = pods.logs(name, &parameters).await;
-        let text = text.unwrap_or_else(|error| format!("no log: {}\n", words(&error)));
+        let text = text.unwrap_or_else(|error| format!("cannot read log: {}\n", words(&error)));
         (format!("{namespace}.{name}"), text)
     }
 }

@@ -66,7 +66,7 @@ impl Session {
         let members = spread(&all, most.into());
         if members.len() < 2 {
             return Err(Failure::usage(format!(
-                "group {group} has {} pods whose sidecars run in namespace {}; a test needs two",
+                "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
                 members.len(),
                 to.namespace
             )));
@@ -112,11 +112,11 @@ impl Session {
             probes.extend(services);
             say!("{}", render(self.output, &values(&probes), PROBES));
             let table = render(self.output, &values(&differences), DIFFERENCES);
-            say!("All traffic of these members meanwhile\n{table}");
+            say!("All traffic of these members during the test\n{table}");
             let count = |answer| probes.iter().filter(|it| it.answered == answer).count();
             let (answered, silent) = (count(Some(true)), count(Some(false)));
             say!(
-                "{answered} of {} got an encrypted answer; packets of theirs unencrypted: {}",
+                "{answered} of {} probes got an encrypted response; unencrypted probe packets: {}",
                 answered + silent,
                 in_clear(&probes)
             );
@@ -143,7 +143,7 @@ impl Session {
                 namespaces.push(namespace);
             } else {
                 runtime::complain!(
-                    "note: namespace {namespace} has NetworkPolicies, which may refuse probes; its Services are not tested"
+                    "note: namespace {namespace} has NetworkPolicies, which may block probes; its Services are not tested"
                 );
             }
         }

@@ -61,7 +61,7 @@ impl Session {
             question.check()?;
             let receiver = end(to, question.destination, pod.as_ref()).await?;
             let result = match question.destination == source {
-                true => "it does not leave the pod".to_owned(),
+                true => "the packet does not leave the pod".to_owned(),
                 false => between(&sender, &receiver, &question),
             };
             explanations.push(Explanation {
@@ -108,7 +108,7 @@ async fn host(to: &Connection, text: &str) -> Result<(IpAddr, Option<Pod>), Clus
     match addresses(&pod).first() {
         Some(address) => Ok((*address, Some(pod))),
         None => Err(ClusterError::Usage(format!(
-            "pod `{name}` has no address yet; wait until it runs"
+            "pod `{name}` has no address yet; wait until it is running"
         ))),
     }
 }
@@ -133,7 +133,7 @@ async fn service(to: &Connection, text: &str) -> Result<Option<Service>, Cluster
         &there,
         "Service",
         name,
-        "`kubectl get services -A` lists all",
+        "`kubectl get services -A` lists all Services",
     )
     .await?;
     Ok(Some(found).filter(|it| !cluster_addresses(it).is_empty()))

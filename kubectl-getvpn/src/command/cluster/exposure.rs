@@ -87,7 +87,7 @@ impl Session {
 /// Describes the observation period and any gaps in the flow data.
 fn coverage(status: Option<&ExposureStatus>) -> String {
     let Some(status) = status else {
-        return "not observed; only running pods under a rule between members report their flows"
+        return "not observed; flows are reported only by running pods that a member-to-member rule covers"
             .to_owned();
     };
     let (since, updated) = (age(&status.since_time), age(&status.update_time));
@@ -95,7 +95,7 @@ fn coverage(status: Option<&ExposureStatus>) -> String {
         "observed for {since}, updated {updated} ago; a flow is listed for an hour after its last packet"
     )];
     let overflow = status.overflow_time.as_ref().map(age);
-    lines.extend(overflow.map(|it| format!("incomplete: the table of a pod overflowed {it} ago")));
+    lines.extend(overflow.map(|it| format!("incomplete: a pod's flow table overflowed {it} ago")));
     for (count, what) in [
         (status.omitted_flows, "more flows are not listed"),
         (status.unobserved_pods, "pods do not report"),

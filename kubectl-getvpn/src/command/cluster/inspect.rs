@@ -122,8 +122,8 @@ impl Session {
             ("Decrypted packets", packets["received"].to_string()),
             ("Drops", counters(&state["drops"])),
             ("Unencrypted packets dropped", counters(&guard["drops"])),
-            ("Clear by exception", counters(&guard["bypassed"])),
-            ("Source in no permit", counters(&guard["unmatched"])),
+            ("Unencrypted by exception", counters(&guard["bypassed"])),
+            ("Source in no permit rule", counters(&guard["unmatched"])),
         ];
         let heading = format!("Member {}/{pod}", self.connection.namespace);
         say!("{}", page(&heading, &lines));
@@ -132,7 +132,7 @@ impl Session {
                 "Group number {}: registered {} with {}",
                 group["groupID"],
                 group["registered"],
-                group["keyServer"].as_str().unwrap_or("nobody")
+                group["keyServer"].as_str().unwrap_or("no key server")
             );
             if let Some(error) = group["lastError"].as_str() {
                 say!("  last failure: {error}");
@@ -148,7 +148,7 @@ impl Session {
             }
         }
         let list = state["accessList"].as_array().cloned().unwrap_or_default();
-        say!("Access list: the first entry that fits a packet decides");
+        say!("Access list: the first matching entry applies");
         say_text!("{}", render(self.output, &list, ACCESS_LIST));
         Ok(ExitCode::SUCCESS)
     }
@@ -206,7 +206,7 @@ mod tests {
         ]});
         let table = render(
             Output::Table,
-            offenders(&group).expect("two of them"),
+            offenders(&group).expect("two offenders"),
             OFFENDERS,
         );
         let rows: Vec<Vec<&str>> = table

@@ -85,7 +85,7 @@ impl Session {
                 (Some(group), _) => runtime::complain!("{group} has no {noun}"),
                 (None, true) => runtime::complain!("there are no {noun} in any namespace"),
                 (None, false) => runtime::complain!(
-                    "there are no {noun} in namespace `{}`; -A looks in all",
+                    "there are no {noun} in namespace `{}`; use -A to list all namespaces",
                     self.connection.namespace
                 ),
             }

@@ -65,7 +65,7 @@ impl Session {
                 let listed = pods_of(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(
-                        "there is no pod of any; see `kubectl -n {} describe getvpngroup {host}`",
+                        "no key server pods exist; see `kubectl -n {} describe getvpngroup {host}`",
                         self.connection.namespace
                     );
                     let group = host;

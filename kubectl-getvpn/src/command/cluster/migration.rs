@@ -41,7 +41,7 @@ impl Session {
         let key = GroupKey::of(&group);
         let spec = group.spec.migration.as_ref().ok_or_else(|| {
             Failure::usage(format!(
-                "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to get one"
+                "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
             ))
         })?;
         let mut members = self

@@ -25,7 +25,7 @@ impl Session {
             runtime::complain!("note: there is no NetworkPolicy that could stop encrypted packets");
         } else if !members.iter().any(enforced) {
             runtime::complain!(
-                "note: no GroupMember has `networkPolicies: Enforce`; with these policies the network lets members exchange any encrypted packets, and nothing limits what is in them"
+                "note: no GroupMember has `networkPolicies: Enforce`; with these policies the network lets members exchange any encrypted packets, and the traffic inside them is not filtered"
             );
         }
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": beside });

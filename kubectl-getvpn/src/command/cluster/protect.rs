@@ -174,7 +174,7 @@ impl Session {
                 }
                 Ok(pods.first().map_or(Ok(()), |first| {
                     Err(format!(
-                        "{} still members{}",
+                        "{} are still members{}",
                         pods.len(),
                         recreate_hint(first)
                     ))

@@ -58,7 +58,7 @@ impl Session {
         let machines = machines(&members, &pods, group);
         if !machines.is_empty() {
             runtime::complain!(
-                "note: gateways and VMs are not reached from here: {}. On each of them, run `gm-sidecar reregister --config /etc/getvpn/gm.yaml`",
+                "note: this command cannot re-register gateways and VMs: {}. On each of them, run `gm-sidecar reregister --config /etc/getvpn/gm.yaml`",
                 machines.join(", ")
             );
         }
@@ -71,7 +71,7 @@ impl Session {
         names.sort();
         if names.is_empty() {
             return Err(Failure::usage(format!(
-                "group {group} has no pods whose sidecars run in namespace {}",
+                "group {group} has no pods with a running sidecar in namespace {}",
                 to.namespace
             )));
         }
@@ -150,7 +150,7 @@ async fn register_again(to: &Connection, pod: &str, group: i32) -> Result<(), Cl
             return Err(ClusterError::Member {
                 pod: format!("{}/{pod}", to.namespace),
                 message: format!(
-                    "did not register within {} seconds, and goes on trying with the keys it has; `kubectl getvpn encrypt-status {pod}` says why",
+                    "did not register within {} seconds; it keeps retrying and uses its current keys. Run `kubectl getvpn encrypt-status {pod}` for the reason",
                     PATIENCE.as_secs()
                 ),
             });
@@ -236,7 +236,7 @@ mod tests {
             },
         )
         .await;
-        assert_eq!(failed.expect("told"), 1);
+        assert_eq!(failed.expect("reporting succeeds"), 1);
         assert_eq!(most.get(), AT_ONCE);
         let last = told.last().expect("a line");
         let others = format!("({} of {})", pods.len() - 1, pods.len());

@@ -53,7 +53,7 @@ impl Session {
                 ];
                 if let Some(next) = status.next_signing_key {
                     let words = format!(
-                        "{} ({}, {}), once every member knows it",
+                        "{} ({}, {}), active once every member has the public key",
                         next.label, next.algorithm, next.fingerprint
                     );
                     lines.push(("Next", words));
@@ -116,7 +116,7 @@ impl Session {
         key: &SigningKeyStatus,
     ) -> Result<(), Failure> {
         say!(
-            "{group} takes {} ({}, {})",
+            "{group} has the new signing key {} ({}, {})",
             key.label,
             key.algorithm,
             key.fingerprint
@@ -160,7 +160,10 @@ fn passphrase(is_new: bool) -> Result<Zeroizing<String>, ClusterError> {
             "the passphrase has fewer than {SHORTEST} characters"
         )));
     }
-    if is_new && stdin.is_terminal() && typed("Once more: ").map_err(&unreadable)? != passphrase {
+    if is_new
+        && stdin.is_terminal()
+        && typed("Confirm passphrase: ").map_err(&unreadable)? != passphrase
+    {
         let message = "the two passphrases differ; nothing was exported";
         return Err(ClusterError::Usage(message.to_owned()));
     }

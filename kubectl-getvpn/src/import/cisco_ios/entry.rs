@@ -46,12 +46,12 @@ pub(super) struct Place {
 /// The reason why a line could not be parsed.
 pub(super) type Problem = &'static str;
 
-pub(super) const ENDS_EARLY: Problem = "the line ends early";
-const NO_ADDRESS: Problem = "an address is not understood";
-const ODD_MASK: Problem = "the wildcard mask stands for too many separate prefixes";
-const NO_PORT: Problem = "a port is not understood";
-const NO_MASK: Problem = "an address has no mask, which only standard lists leave out";
-const EMPTY_PORTS: Problem = "no port fits it, so it never matches";
+pub(super) const ENDS_EARLY: Problem = "unexpected end of line";
+const NO_ADDRESS: Problem = "invalid address";
+const ODD_MASK: Problem = "the wildcard mask expands to too many separate prefixes";
+const NO_PORT: Problem = "invalid port";
+const NO_MASK: Problem = "missing wildcard mask, which only standard access lists may omit";
+const EMPTY_PORTS: Problem = "the port range is empty, so the entry never matches";
 
 impl Place {
     fn of(nets: Vec<IpNet>) -> Self {
@@ -140,7 +140,7 @@ fn packets(entry: &mut Entry, words: &mut Words<'_>, ipv6: bool) -> Result<(), P
     if word.eq_ignore_ascii_case("object-group") {
         entry.services = Some(words.next().ok_or(ENDS_EARLY)?.to_owned());
     } else {
-        entry.protocol = port::protocol(word, ipv6).ok_or("the protocol is not understood")?;
+        entry.protocol = port::protocol(word, ipv6).ok_or("unknown protocol")?;
     }
     let with_ports = matches!(entry.protocol, Some(TCP | UDP));
     entry.source = place(words, ipv6)?;

@@ -61,7 +61,9 @@ impl Import {
         }
         let mut text = String::new();
         if !self.notes.is_empty() {
-            text.push_str("# Notes of the import, one for each thing that is not as it was:\n");
+            text.push_str(
+                "# Import notes, one for each difference from the original configuration:\n",
+            );
             for note in &self.notes {
                 text.push_str(&format!("#   {}\n", plain(&note.to_string())));
             }

@@ -117,7 +117,7 @@ impl Notes {
     pub(super) fn finish(mut self) -> Vec<Note> {
         if self.dropped > 0 {
             let message = format!(
-                "there are {} more notes than are shown; import fewer configurations at a time",
+                "{} more notes are not shown; import fewer configurations at a time",
                 self.dropped
             );
             self.sum_up(0, message);

@@ -16,7 +16,7 @@ pub(super) const MOST_RULES: usize = 10_000;
 /// Maximum number of port ranges in one getvpn rule.
 const MOST_RANGES: usize = 16;
 /// Note text for a `deny` entry that cannot be converted.
-const LEFT_OUT: &str = "the entry is left out, so that nothing more goes unencrypted";
+const LEFT_OUT: &str = "the entry is omitted so that no additional traffic is unencrypted";
 /// Maximum nesting depth of object groups.
 const DEEPEST_GROUP: usize = 8;
 
@@ -124,7 +124,7 @@ pub(super) fn expand(
         let effect = if *permit {
             ""
         } else {
-            "; the result encrypts what it left unencrypted"
+            "; traffic that this entry exempted is encrypted after the import"
         };
         let message = format!("{problem}{effect}");
         notes.add(device.source, *line, Weight::Lost, message);
@@ -135,7 +135,7 @@ pub(super) fn expand(
         if rules.len() > MOST_RULES {
             let left = list.entries.len().saturating_sub(index);
             let message = format!(
-                "the list becomes more than {MOST_RULES} rules; its last {left} entries, from line {} on, are not in the result: summarise prefixes",
+                "the access list expands to more than {MOST_RULES} rules; its last {left} entries, from line {} on, are omitted: summarise prefixes",
                 entry.line
             );
             notes.sum_up(device.source, message);
@@ -157,11 +157,11 @@ fn expand_entry(
     let (weight, effect) = match (entry.permit, role) {
         (true, Role::Group) => (
             Weight::Changed,
-            "all packets are encrypted that fit the rest",
+            "all packets that match the rest of the entry are encrypted",
         ),
         (true, Role::Member) => (
             Weight::Changed,
-            "the entry holds back all packets that fit the rest",
+            "all packets that match the rest of the entry are blocked",
         ),
         (false, _) => (Weight::Lost, LEFT_OUT),
     };
@@ -176,8 +176,8 @@ fn expand_entry(
     };
     if !entry.conditions.is_empty() {
         let lack = match (entry.permit, role) {
-            (true, Role::Group) => "rules have no condition",
-            _ => "there is no condition",
+            (true, Role::Group) => "rules do not support the condition",
+            _ => "unsupported condition",
         };
         if !stays(&format!("{lack} `{}`", entry.conditions.join(" "))) {
             return;
@@ -280,7 +280,9 @@ fn held<T: Clone>(
             continue;
         }
         if depth >= DEEPEST_GROUP {
-            return Err(format!("the object group `{name}` holds itself"));
+            return Err(format!(
+                "the object group `{name}` contains itself or is nested too deeply"
+            ));
         }
         let Some(group) = groups.get(name) else {
             return Err(format!("there is no object group of {kind} `{name}`"));

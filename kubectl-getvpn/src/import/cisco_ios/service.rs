@@ -21,7 +21,7 @@ pub(super) fn services(words: &[String]) -> Result<Vec<Service>, Problem> {
     let protocols = if word.eq_ignore_ascii_case("tcp-udp") {
         vec![Some(TCP), Some(UDP)]
     } else {
-        vec![port::protocol(word, false).ok_or("the protocol is not understood")?]
+        vec![port::protocol(word, false).ok_or("unknown protocol")?]
     };
     let (mut source_ports, mut destination_ports) = (Vec::new(), Vec::new());
     if protocols.contains(&Some(TCP)) || protocols.contains(&Some(UDP)) {
@@ -31,7 +31,7 @@ pub(super) fn services(words: &[String]) -> Result<Vec<Service>, Problem> {
         destination_ports = ports(&mut words)?;
     }
     if words.peek().is_some() {
-        return Err("there is no such condition here");
+        return Err("unsupported match condition");
     }
     Ok(protocols
         .into_iter()

@@ -37,7 +37,7 @@ fn in_the_lists_of_a_member_deny_lets_go_in_clear_and_permit_does_not() {
     assert_eq!(
         fail_closed.local_bypass,
         LocalBypass::Exclude,
-        "as IOS has it"
+        "matches the IOS behaviour"
     );
     let order: Vec<i32> = member
         .key_server_order
@@ -58,19 +58,24 @@ fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
     // The ICMP and SSH entries overlap earlier permit entries, so only NTP remains.
     assert_eq!(allowed.len(), 1, "{allowed:#?}");
     assert_eq!(allowed[0].destination_ports[0].0, "123");
-    assert_noted!(import, "deny   icmp any any", Lost, "holds part of it back");
+    assert_noted!(
+        import,
+        "deny   icmp any any",
+        Lost,
+        "blocks part of this traffic"
+    );
     assert_noted!(import, "deny   icmp any host", Hint, "never matches");
     assert_noted!(
         import,
         "permit tcp any any established",
         Changed,
-        "holds back all packets"
+        "the rest of the entry are blocked"
     );
     assert_noted!(
         import,
         "deny   tcp any any eq 22",
         Lost,
-        "holds part of it back"
+        "blocks part of this traffic"
     );
     assert_noted!(
         import,
@@ -83,7 +88,7 @@ fn a_permit_in_front_of_a_deny_never_lets_more_go_in_clear() {
         import,
         "permit icmp any host 10.1.1.1",
         Lost,
-        "IOS drops what a member's own list permits"
+        "IOS drops traffic that a member's local access list permits"
     );
 }
 
@@ -96,7 +101,7 @@ fn conditions_that_rules_do_not_have_never_make_more_go_in_clear() {
     let udp = rules
         .iter()
         .find(|rule| rule.protocol == Protocol::Udp)
-        .expect("kept, wider");
+        .expect("the UDP rule is kept without its condition");
     assert_eq!(udp.mirror, Mirror::Disabled);
     assert!(rules.iter().any(|rule| rule.protocol_number == Some(97)));
     assert_noted!(
@@ -110,13 +115,13 @@ fn conditions_that_rules_do_not_have_never_make_more_go_in_clear() {
         import,
         "permit udp 10.1.0.0",
         Changed,
-        "all packets are encrypted that fit the rest"
+        "all packets that match the rest of the entry are encrypted"
     );
     assert_noted!(
         import,
         "permit udp 10.1.0.0",
         Hint,
-        "no entry for the way back"
+        "no entry for the reverse direction"
     );
     assert_noted!(
         import,
@@ -124,17 +129,12 @@ fn conditions_that_rules_do_not_have_never_make_more_go_in_clear() {
         Changed,
         "too many separate prefixes"
     );
-    assert_noted!(
-        import,
-        "permit frob",
-        Changed,
-        "the protocol is not understood"
-    );
+    assert_noted!(import, "permit frob", Changed, "unknown protocol");
     assert_noted!(
         import,
         "crypto ipsec transform-set",
         Changed,
-        "only authenticated"
+        "authentication-only"
     );
 }
 
@@ -158,7 +158,7 @@ fn a_list_that_is_too_long_for_one_object_becomes_several() {
         import,
         "sa ipsec 3",
         Changed,
-        "more rules than one object may hold"
+        "too many rules for one SecurityAssociation"
     );
 }
 

@@ -19,28 +19,28 @@ fn times_that_do_not_fit_each_other_are_made_to_fit_with_a_note() {
         import,
         "crypto gdoi group",
         Changed,
-        "identity 192.0.2.77 becomes the number"
+        "identity 192.0.2.77 becomes group ID"
     );
     assert_noted!(
         import,
         "rekey lifetime",
         Changed,
-        "a lifetime of the key encryption key of 200 becomes 300"
+        "the KEK lifetime of 200 becomes 300"
     );
     assert_noted!(
         import,
         "rekey retransmit",
         Changed,
-        "repeated 1 times instead of 10"
+        "retransmitted 1 times instead of 10"
     );
-    assert_noted!(import, "local priority", Lost, "priority 0 is not possible");
+    assert_noted!(import, "local priority", Lost, "priority 0 is out of range");
 }
 
 #[test]
 fn old_algorithms_become_new_ones_and_each_is_named() {
     let import = import(&["11-legacy.cfg"]);
     let manifests = accepted(&import);
-    assert_eq!(manifests.groups.len(), 1, "a banner is no configuration");
+    assert_eq!(manifests.groups.len(), 1, "banner text is ignored");
     let association = &manifests.security_associations[0].spec;
     assert_eq!(association.transform.encryption, Encryption::Aes256Gcm);
     assert_eq!(association.anti_replay.mode, AntiReplayMode::Counter);
@@ -48,13 +48,13 @@ fn old_algorithms_become_new_ones_and_each_is_named() {
         import,
         "crypto isakmp policy",
         Changed,
-        "Diffie-Hellman group 2 is not offered"
+        "Diffie-Hellman group 2 is not supported"
     );
     assert_noted!(
         import,
         "crypto ipsec transform-set",
         Changed,
-        "the cipher is not offered"
+        "the original cipher is not supported"
     );
     assert_noted!(
         import,
@@ -90,13 +90,13 @@ fn what_is_not_offered_is_refused_by_name() {
         import,
         "vrf forwarding",
         Lost,
-        "VRF-aware GET VPN is not offered"
+        "VRF-aware GET VPN is not supported"
     );
     assert_noted!(
         import,
         "tunnel protection",
         Lost,
-        "interface Tunnel1 is protected as a tunnel already; GET VPN over DMVPN is not offered"
+        "interface Tunnel1 already has tunnel protection; GET VPN over DMVPN is not supported"
     );
     assert_noted!(
         import,
@@ -116,7 +116,7 @@ fn what_is_not_offered_is_refused_by_name() {
         import,
         "access-list 120 deny   udp",
         Lost,
-        "holds part of it back"
+        "blocks part of this traffic"
     );
     assert_eq!(manifests.members[0].spec.bypass.len(), 1);
 }

@@ -128,14 +128,14 @@ fn every_encoding_and_line_end_gives_the_same_resources() {
     for (form, octets) in [
         ("byte-order mark", marked(b"\xef\xbb\xbf", PRINTED.into())),
         (
-            "UTF-16, low octet first",
+            "UTF-16, low byte first",
             marked(
                 b"\xff\xfe",
                 wide.iter().flat_map(|unit| unit.to_le_bytes()).collect(),
             ),
         ),
         (
-            "UTF-16, high octet first",
+            "UTF-16, high byte first",
             marked(
                 b"\xfe\xff",
                 wide.iter().flat_map(|unit| unit.to_be_bytes()).collect(),
@@ -275,7 +275,7 @@ fn a_remark_at_an_interface_is_no_part_of_its_name() {
     let text = "crypto gdoi group G\n identity number 7\n server address ipv4 10.9.0.1\ncrypto map M 10 gdoi\n set group G\n\
                 interface Gi0/0!uplink\n crypto map M\n";
     let import = cisco_ios::convert(&[Source { name: "x", text }]);
-    let is_named = |note: &String| note.contains("interface Gi0/0 is called eth0 here");
+    let is_named = |note: &String| note.contains("interface Gi0/0 is imported as eth0;");
     let notes: Vec<String> = import.notes.iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(is_named), "{notes:?}");
 }

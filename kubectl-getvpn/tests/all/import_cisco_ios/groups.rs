@@ -50,13 +50,13 @@ fn a_key_server_becomes_a_group_with_its_times_peers_and_rules_in_order() {
         import,
         "crypto isakmp key",
         Lost,
-        "pre-shared keys are not taken over"
+        "pre-shared keys are not imported"
     );
     assert_noted!(
         import,
         "crypto ipsec transform-set",
         Changed,
-        "CBC and a hash become GCM"
+        "GCM replaces CBC with HMAC"
     );
     assert_noted!(
         import,
@@ -138,7 +138,7 @@ fn key_servers_and_members_of_several_configurations_find_each_other() {
             .notes
             .iter()
             .any(|note| note.source == "04-group-member-2.cfg"
-                && note.message.contains("10.0.0.9 is no key server"))
+                && note.message.contains("10.0.0.9 is not a key server"))
     );
     assert_noted!(
         import,

@@ -161,7 +161,7 @@ proptest! {
         }
         let import = kubectl_getvpn::import::cisco_ios::convert(&[kubectl_getvpn::import::cisco_ios::Source { name: "x", text: &text }]);
         if import.notes.iter().any(|note| note.weight == Weight::Lost && note.message.contains("encrypt") && !note.message.contains("profile")
-            || note.message.contains("refuses")) {
+            || note.message.contains("would reject")) {
             return Ok(());
         }
         let policy = policy_of(&super::support::load(&import));
@@ -223,11 +223,11 @@ fn a_long_list_stays_whole_or_says_how_many_lines_are_missing() {
         import
             .notes
             .iter()
-            .all(|note| !note.message.contains("not in the result, and"))
+            .all(|note| !note.message.contains("are omitted, and"))
     );
     // Non-adjacent site prefixes cannot be aggregated.
     let (import, _) = accepted_text(&key_server(&list(2)));
-    let missing = "20 lines of the lists of `sa ipsec 1`, from line 101 on, are not in the result";
+    let missing = "20 access list lines of `sa ipsec 1`, from line 101 on, are omitted";
     assert!(
         import
             .notes
@@ -278,7 +278,7 @@ fn an_entry_that_cannot_be_read_encrypts_more_and_says_so() {
         assert!(
             import.notes.iter().any(|note| note.line == 1
                 && note.weight == Weight::Changed
-                && note.message.contains("all packets are encrypted")),
+                && note.message.contains("the rest of the entry are encrypted")),
             "{entry}: {:#?}",
             import.notes
         );
@@ -330,9 +330,10 @@ fn an_object_group_that_is_held_in_many_ways_is_read_once() {
             text,
             "object-group network G{level}-{index}\n host 10.7.7.{level}"
         )
-        .expect("room");
+        .expect("writing to a String succeeds");
         for inner in (0..30).filter(|_| level < 6) {
-            writeln!(text, " group-object G{}-{inner}", level + 1).expect("room");
+            writeln!(text, " group-object G{}-{inner}", level + 1)
+                .expect("writing to a String succeeds");
         }
     }
     text.push_str("access-list 101 permit ip object-group G0-0 any\n");
@@ -405,7 +406,7 @@ fn commands_outside_of_their_mode_are_not_lost_in_silence() {
         assert!(
             import.notes.iter().any(|note| note.line >= line
                 && note.weight == Weight::Lost
-                && note.message.contains("stands outside")),
+                && note.message.contains("outside its configuration mode")),
             "{:#?}",
             import.notes
         );

@@ -208,13 +208,13 @@ fn there_is_no_result_that_would_protect_less() {
             server("  address ipv4 192.0.2.11\n"),
             "is an old key server",
         ),
-        (MEMBER.to_owned(), "no key server is among"),
+        (MEMBER.to_owned(), "contains no key server"),
     ] {
         let obstacles = for_routers(&[("x", &text)], &[]).expect_err(words);
         assert!(obstacles[0].message.contains(words), "{obstacles:#?}");
     }
     let twice = [("ks", &*server("")), ("a", MEMBER), ("b", MEMBER)];
-    let obstacles = for_routers(&twice, &[]).expect_err("one address for two");
+    let obstacles = for_routers(&twice, &[]).expect_err("two routers share an address");
     assert!(obstacles[0].message.contains("another router"));
 }
 
@@ -246,7 +246,7 @@ fn an_exemption_of_one_group_takes_nothing_from_another_one() {
     assert!(says(
         &import,
         Weight::Lost,
-        "another one encrypts part of it"
+        "another group encrypts part of this traffic"
     ));
     let over = routers[0].over.text(None);
     let (fail_close, _) = over.split_once(" activate").expect("fail-close");

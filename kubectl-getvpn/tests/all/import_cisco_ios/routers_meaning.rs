@@ -29,7 +29,7 @@ fn parsed(line: &str) -> Rule {
     };
     let mut end = || {
         let address =
-            |word: Option<&str>| -> Ipv4Addr { word.expect("more").parse().expect("IPv4") };
+            |word: Option<&str>| -> Ipv4Addr { word.expect("an address").parse().expect("IPv4") };
         let net = match words.next() {
             Some("any") => Ipv4Net::default(),
             Some("host") => address(words.next()).into(),
@@ -69,8 +69,10 @@ fn sent(bypass: &Flow) -> Rule {
         name: String::new(),
         action: Action::Deny,
         protocol: flow::protocol_number(bypass.protocol, bypass.protocol_number),
-        source: entry.source.expect("a flow without ends takes IPv6 too"),
-        destination: entry.destination.expect("both ends"),
+        source: entry
+            .source
+            .expect("source is set, or the flow would also match IPv6"),
+        destination: entry.destination.expect("destination is set"),
         source_ports: flow::ports(&bypass.source_ports).expect("ports"),
         destination_ports: flow::ports(&bypass.destination_ports).expect("ports"),
     }
@@ -99,7 +101,7 @@ proptest! {
         let bypass = Vec::from_iter(manifests.members[0].spec.bypass.iter().map(sent));
         let commands = routers[0].over.text(None);
         let mut notes = import.notes.iter().map(|note| &note.message);
-        let more = notes.any(|it| it.contains("encrypted too") || it.contains("of it is encrypted"));
+        let more = notes.any(|it| it.contains("encrypted too") || it.contains("is encrypted where later entries"));
         for (protocol, hosts, from, to) in packets {
             let [a, b, c, d] = hosts.map(|it| it % 4);
             let packet = packet(protocol, [10, a, 0, b], (from, to), [10, c, 0, d]);
@@ -133,8 +135,8 @@ fn an_entry_that_denies_does_not_overtake_one_that_permits() {
     assert_eq!([local(6, 22), local(17, 53)], [None, Some(Action::Deny)]);
     assert_eq!(accepted(&import).members[0].spec.bypass.len(), 1);
     for (line, words) in [
-        (2, "is left out"),
-        (3, "no entry for the way back"),
+        (2, "is omitted"),
+        (3, "no entry for the reverse direction"),
         (5, "not needed"),
     ] {
         let mut notes = import.notes.iter();

@@ -122,7 +122,10 @@ pub(crate) fn accepted(import: &Import) -> Manifests {
         .collect();
     assert!(refused.is_empty(), "{refused:#?}\n{}", import.yaml());
     for judged in &judgement.groups {
-        let validated = judged.outcome.as_ref().expect("judged above");
+        let validated = judged
+            .outcome
+            .as_ref()
+            .expect("rejections were checked above");
         policy::build(validated).unwrap_or_else(|error| panic!("{error}\n{}", import.yaml()));
     }
     manifests

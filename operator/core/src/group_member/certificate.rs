@@ -47,7 +47,7 @@ impl Wanted {
             });
         }
         let message = format!(
-            "`{identity}` is the name of no GroupMember; ask for `{}`",
+            "`{identity}` is not a GroupMember identity; request `{}`",
             pod::identity("GROUPMEMBER", "NAMESPACE")
         );
         Err(Refusal::new("UnknownName", message))
@@ -92,7 +92,7 @@ pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, 
     }
     let unknown = |usage: &&String| !USAGES.contains(&usage.as_str());
     if let Some(usage) = facts.usages.iter().find(unknown) {
-        let message = format!("certificates of members are not for `{usage}`");
+        let message = format!("member certificates do not support the usage `{usage}`");
         return Err(Refusal::new("UnknownUsage", message));
     }
     let Some(object) = facts.member else {
@@ -101,19 +101,19 @@ pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, 
     };
     if object.spec.pod_selector.is_some() {
         let message = format!(
-            "GroupMember `{member}` selects pods, which get certificates by themselves; make one without `podSelector`"
+            "GroupMember `{member}` selects pods, which get certificates automatically; create a GroupMember without `podSelector`"
         );
         return Err(Refusal::new("SelectsPods", message));
     }
     if facts.pod_has_name {
         let message = format!(
-            "pod `{member}` is a member and goes by the same name; give the GroupMember another one"
+            "member pod `{member}` already uses this identity; give the GroupMember a different name"
         );
         return Err(Refusal::new("NameInUse", message));
     }
     if crate::sharing::is_foreign(object) {
         let message = format!(
-            "GroupMember `{member}` names a group of another namespace; create that of a gateway or VM in the group's namespace"
+            "GroupMember `{member}` references a group in another namespace; create the GroupMember of a gateway or VM in the group's namespace"
         );
         return Err(Refusal::new("OtherNamespace", message));
     }
@@ -125,12 +125,13 @@ pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, 
     let authentication = &group.spec.authentication;
     let source = authentication.certificate.clone().unwrap_or_default();
     if authentication.mode != AuthenticationMode::Certificate {
-        let message = format!("members of group `{name}` have pre-shared keys");
+        let message = format!("members of group `{name}` use pre-shared keys, not certificates");
         return Err(Refusal::new("NoCertificates", message));
     }
     if source.issuer != CertificateIssuer::Internal {
-        let message =
-            format!("certificates of group `{name}` come from an authority of your own; ask there");
+        let message = format!(
+            "certificates of group `{name}` are issued by an external CA; request the certificate from that CA"
+        );
         return Err(Refusal::new("OtherAuthority", message));
     }
     Ok(group)

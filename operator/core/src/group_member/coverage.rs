@@ -140,7 +140,7 @@ pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> 
         |pod: &InClear<'_>| format!("`{}` ({})", pod.pod, join(&pod.addresses, ", "));
     let pods = first_few(found.iter().map(with_addresses))?;
     let message = format!(
-        "no Permit rule of group `{}` has the address of {pods}: what they send from there is not encrypted; write the pod network into `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` for it if it is to stay unencrypted",
+        "no Permit rule of group `{}` covers the address of {pods}: traffic from these addresses is not encrypted; add the pod network to `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` if the traffic should stay unencrypted",
         policy.name, rule.name, rule.source, rule.destination
     );
     Some(Finding::new(TRAFFIC_IN_CLEAR, true, reason, message))

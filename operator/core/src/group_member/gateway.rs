@@ -13,7 +13,8 @@ use crate::selection::{GATEWAY, is_gateway};
 pub fn finding(member: &GroupMember, certified: bool, has_pods: bool) -> Option<Finding> {
     let new = member.spec.pod_selector.is_none() && certified && !has_pods;
     (new || is_gateway(member)).then(|| {
-        let message = "a gateway or VM has certificates of this name; no pod takes part by it";
+        let message =
+            "certificates for this GroupMember were issued to a gateway or VM; pods cannot use it";
         Finding::new(GATEWAY, true, "Certified", message)
     })
 }

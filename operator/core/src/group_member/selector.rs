@@ -45,11 +45,11 @@ pub fn finding(member: &GroupMember, pods: &[ObjectMeta]) -> Option<Finding> {
     let near = those(&|label| wanted.contains_key(label))
         .or_else(|| those(&|label| !GENERATED.contains(&label) && !label.contains("getvpn.dev/")));
     let here = match near {
-        Some(near) => format!("pods here have {near}"),
-        None => "there is no other pod here".to_owned(),
+        Some(near) => format!("pods in this namespace have {near}"),
+        None => "the namespace has no other pods".to_owned(),
     };
     let message = format!(
-        "there is no pod with {} yet; {here}; if such pods are not still to come, correct `spec.podSelector.matchLabels`",
+        "there is no pod with {} yet; {here}; unless such pods will be created later, correct `spec.podSelector.matchLabels`",
         join(wanted.iter().map(write), " and ")
     );
     let finding = Finding::new(NO_MATCHING_PODS, true, SELECTOR_FITS_NO_POD, message);

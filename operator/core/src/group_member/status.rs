@@ -214,7 +214,7 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
         Some(fault) => Finding::new(READY, false, fault.reason, fault.message.clone()),
         None => {
             let none = noticed.iter().find(|it| it.kind == NO_MATCHING_PODS);
-            let fine = || "every pod is in order".to_owned();
+            let fine = || "all pods are healthy".to_owned();
             let mut words = vec![none.map_or_else(fine, |none| none.message.clone())];
             let partly = noticed
                 .iter()
@@ -252,11 +252,11 @@ fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     let remedy = match facts.member.spec.placement {
         MemberPlacement::Sidecar => format!("restart {them} (`kubectl rollout restart`)"),
         MemberPlacement::Node => {
-            "pods join when the group's key servers answer and their node has a ready agent: see to that".to_owned()
+            "pods join when the group's key servers respond and their node has a ready agent, so check both".to_owned()
         }
     };
     let mut message = format!(
-        "{who} unencrypted: {names}; {remedy}, or label {them} `{}: {}` if that is meant",
+        "{who} unencrypted: {names}; {remedy}, or label {them} `{}: {}` if this is intended",
         labels::INJECT,
         labels::DISABLED
     );
@@ -280,7 +280,7 @@ fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
         without_agent.filter(|pod| pod.waiting.as_deref() == Some(NODE_AGENT_UNAVAILABLE));
     if let Some(names) = first_few(without_agent.map(place)) {
         let message =
-            format!("the node agent does not run, so these pods drop protected traffic: {names}");
+            format!("the node agent is not running, so these pods drop protected traffic: {names}");
         return Finding::new(REGISTERED, false, NODE_AGENT_UNAVAILABLE, message);
     }
     let refused = missing
@@ -306,7 +306,7 @@ fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     );
     let exposed = missing.iter().filter(|pod| pod.exposed).count();
     if exposed > 0 {
-        message += &format!("; what the group protects goes unencrypted in {exposed} of them");
+        message += &format!("; protected traffic is sent unencrypted by {exposed} of them");
     }
     Finding::new(REGISTERED, false, reason, message)
 }
@@ -327,12 +327,11 @@ fn policy(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
         return Finding::new(POLICY_IN_SYNC, false, "StalePolicy", message);
     }
     let (reason, message) = match facts.member.spec.direction {
-        MemberDirection::InboundOnly | MemberDirection::InboundOptional => (
-            "PassiveMode",
-            "`direction` lets some traffic go or come unencrypted",
-        ),
+        MemberDirection::InboundOnly | MemberDirection::InboundOptional => {
+            ("PassiveMode", "`direction` allows some unencrypted traffic")
+        }
         MemberDirection::Inherit | MemberDirection::Bidirectional => {
-            ("InSync", "pods hold the group's policy")
+            ("InSync", "all pods have the current group policy")
         }
     };
     Finding::new(POLICY_IN_SYNC, true, reason, message)
@@ -341,11 +340,11 @@ fn policy(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
 fn version(pods: &[Judged<'_>]) -> Finding {
     let outdated = pods.iter().filter(|pod| pod.outdated).count();
     if outdated == 0 {
-        let message = "every sidecar is of this version";
+        let message = "all sidecars run the current version";
         return Finding::new(VERSION_CURRENT, true, "Current", message);
     }
     let message = format!(
-        "{outdated} pods have another sidecar image; they get this one when they are restarted"
+        "{outdated} pods have an outdated sidecar image; they get the current image when they are restarted"
     );
     Finding::new(VERSION_CURRENT, false, "RestartRequired", message)
 }
@@ -397,7 +396,7 @@ fn multicast(facts: &Facts<'_>) -> Option<Finding> {
         .map(place);
     let deaf = first_few(deaf)?;
     let message = format!(
-        "rekeys go by multicast, which `{interface}` does not carry in {deaf}; such a pod registers again before its keys end: enable multicast there, or set `rekey.transport: Unicast` in the group"
+        "rekeys use multicast, which `{interface}` does not support in {deaf}; these pods re-register before their keys expire; enable multicast on the interface, or set `rekey.transport: Unicast` in the group"
     );
     let reason = "InterfaceWithoutMulticast";
     Some(Finding::new(MULTICAST_UNAVAILABLE, true, reason, message))

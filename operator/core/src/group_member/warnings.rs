@@ -39,7 +39,7 @@ fn lockout(member: &GroupMember) -> Vec<String> {
         return Vec::new();
     }
     vec![format!(
-        "nothing in `failClosed.allowClear` lets anybody reach this machine before its first registration; name a flow for SSH or HTTPS (TCP from port 22 or 443), or a fault in its configuration locks you out; if that is meant, annotate it with `{}: {}`",
+        "`failClosed.allowClear` allows no management access to this machine before its first registration; add a flow for SSH or HTTPS (TCP from port 22 or 443), or a configuration error locks you out; if this is intended, annotate the GroupMember with `{}: {}`",
         labels::MANAGEMENT_ACCESS,
         labels::NOBODY
     )]
@@ -89,7 +89,7 @@ fn unfreed_bypass(member: &GroupMember) -> Vec<String> {
         .filter(repeated)
         .map(|flow| {
             format!(
-                "flow `{}` of `bypass` is dropped until the first registration, as `failClosed.allowClear` does not hold it",
+                "flow `{}` of `bypass` is dropped until the first registration, because it is not listed in `failClosed.allowClear`",
                 flow.name
             )
         })

@@ -38,7 +38,7 @@ pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
     let not = |reason, message: String| Finding::new(INJECTION_ALLOWED, false, reason, message);
     let fine = |reason, message: &str| Finding::new(INJECTION_ALLOWED, true, reason, message);
     if !circumstances.about_pods {
-        return fine("Allowed", "no pod takes part by this GroupMember");
+        return fine("Allowed", "no pod uses this GroupMember");
     }
     if let Some(namespace) = circumstances.namespace {
         let value = |label: &str| namespace.get(label).map(String::as_str);
@@ -64,14 +64,14 @@ pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
     }
     if circumstances.no_tun_device > 0 {
         let message = format!(
-            "{} found no TUN device; the node must have /dev/net/tun and the container runtime must let it be opened",
+            "{} found no TUN device; the node must have /dev/net/tun and the container runtime must allow access to it",
             pods(circumstances.no_tun_device)
         );
         return not("NoTunDevice", message);
     }
     if circumstances.host_network > 0 {
         let message = format!(
-            "{} in the network of a node, without a sidecar: what they send is not encrypted; if that is meant, label them `{}: {}`",
+            "{} on the host network, without a sidecar: their traffic is not encrypted; if this is intended, label them `{}: {}`",
             pods(circumstances.host_network),
             labels::INJECT,
             labels::DISABLED
@@ -79,10 +79,10 @@ pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
         return not("HostNetwork", message);
     }
     if !circumstances.webhook {
-        let message = "the admission webhook does not run: only pods whose manifests have the sidecar take part";
+        let message = "the admission webhook is disabled: only pods whose manifests include the sidecar become members";
         return fine("Manual", message);
     }
-    fine("Allowed", "pods that are created get a sidecar")
+    fine("Allowed", "new pods get a sidecar")
 }
 
 fn pods(count: usize) -> String {
@@ -150,7 +150,11 @@ mod tests {
                 allowed(&circumstances).reason
             };
             if expected == "PodSecurityForbids" {
-                assert_eq!(on_node(true), "NoTunDevice", "no level forbids it");
+                assert_eq!(
+                    on_node(true),
+                    "NoTunDevice",
+                    "no pod security level forbids `placement: Node`"
+                );
                 assert_eq!(on_node(false), "NoNodeAgent");
             }
         }

@@ -14,18 +14,18 @@ use crate::sharing::GroupKey;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
-        "GroupMember `{member}` names GetVpnGroup `{group}`, which is not in this namespace; create it first"
+        "GroupMember `{member}` references GetVpnGroup `{group}`, which is not in this namespace; create it first"
     )]
     NoGroup { member: String, group: String },
     #[error(transparent)]
     NotAllowed(Rejection),
     /// Node agents do not read users' Secrets, so they cannot use a pre-shared key.
     #[error(
-        "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which agents of nodes do not have; use certificates, or `placement: Sidecar`"
+        "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which node agents cannot read; use certificates, or `placement: Sidecar`"
     )]
     PreSharedKeyOnNode { member: String, group: String },
     #[error(
-        "GroupMembers `{one}` and `{other}` both take part in group `{group}`; a pod can do so once"
+        "GroupMembers `{one}` and `{other}` both reference group `{group}`; a pod can join a group only once"
     )]
     SameGroup {
         one: String,
@@ -33,7 +33,7 @@ pub enum Conflict {
         group: String,
     },
     #[error(
-        "GroupMembers `{one}` and `{other}` take part in groups that both have `groupID` {number}, by which a pod tells groups apart; choose the pod for one of them"
+        "GroupMembers `{one}` and `{other}` reference groups with the same `groupID` {number}, which must be unique within a pod; select the pod with only one of them"
     )]
     SameNumber {
         one: String,
@@ -42,7 +42,7 @@ pub enum Conflict {
     },
     /// Two GroupMembers disagree on a pod-wide setting.
     #[error(
-        "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which a pod has only once; make them equal"
+        "GroupMembers `{one}` and `{other}` differ in `spec.{field}`, which applies to the whole pod; make them equal"
     )]
     Setting {
         one: String,
@@ -50,7 +50,7 @@ pub enum Conflict {
         field: &'static str,
     },
     #[error(
-        "groups `{one}` and `{other}` both encrypt some packets: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can be in both only when their rules are apart"
+        "groups `{one}` and `{other}` both encrypt some packets: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can join both groups only if their rules do not overlap"
     )]
     Overlap {
         one: String,

@@ -209,7 +209,7 @@ impl Reason {
 pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
     match decide(pod, catalog, template) {
         Decision::NotSelected if catalog.members.named(protection::MEMBER).is_none() => {
-            let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` says why. The label does not work with `watchNamespaces`";
+            let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` shows the cause. The label does not work with `watchNamespaces`";
             refuse(Reason::NotProtected, message, &[])
         }
         decision => decision,
@@ -234,7 +234,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         || !is_list("/spec/initContainers")
         || !is_list("/spec/volumes")
     {
-        let message = "`spec` must be an object, `initContainers` and `volumes` lists";
+        let message = "`spec` must be an object, and `initContainers` and `volumes` must be lists";
         return refuse(Reason::Malformed, message, &[]);
     }
     let pod_labels = PodLabels {
@@ -278,7 +278,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     }
     if let Some((container, volume)) = sidecar::borrower(pod) {
         let message = format!(
-            "container `{}` mounts `{}`, which is for the sidecar alone; give your volume another name",
+            "container `{}` mounts `{}`, which is reserved for the sidecar; give your volume another name",
             selection::shown(container),
             selection::shown(volume)
         );
@@ -286,7 +286,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     }
     if let Some(volume) = sidecar::foreign_token(pod) {
         let message = format!(
-            "volume `{}` requests a token for the audience `{}`, which is for the sidecar alone; remove it",
+            "volume `{}` requests a token for the audience `{}`, which is reserved for the sidecar; remove it",
             selection::shown(volume),
             crds::pod::TOKEN_AUDIENCE
         );
@@ -326,7 +326,7 @@ fn outsider(
     const MIRROR: &str = "kubernetes.io/config.mirror";
     if annotations.contains_key(MIRROR) {
         let message = format!(
-            "no sidecar: the kubelet made this pod from a file; its traffic is not encrypted (GroupMember {})",
+            "no sidecar: this is a static pod; its traffic is not encrypted (GroupMember {})",
             names(members).join(", ")
         );
         let (notice, patch) = (notice(Reason::MirrorPod, message, members), Vec::new());

@@ -29,7 +29,7 @@ pub(super) fn is_wanted(members: &[&GroupMember]) -> bool {
 /// Returns the labels and the annotations for a pod that belongs to `members`.
 fn marks(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
     let told = sidecar::beginning(members);
-    let told = serde_json::to_string(&told).expect("it has no odd keys");
+    let told = serde_json::to_string(&told).expect("the node member config has only string keys");
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
     let annotations = vec![
         (

@@ -40,7 +40,7 @@ pub(super) fn additions(
 ) -> Result<Vec<Addition>, String> {
     if sidecar::present(pod) {
         return Err(format!(
-            "the pod has a container `{}` of its own; give it another name",
+            "the pod already has a container `{}`, a name reserved for the sidecar; rename the container",
             crds::pod::CONTAINER
         ));
     }
@@ -61,7 +61,7 @@ pub(super) fn additions(
         && !again
     {
         return Err(format!(
-            "the pod has a volume {} of its own; give it another name",
+            "the pod already has a volume {}, a name reserved for the sidecar; rename the volume",
             volume.get("name").unwrap_or(&Value::Null)
         ));
     }

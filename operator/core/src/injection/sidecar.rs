@@ -90,7 +90,7 @@ impl std::str::FromStr for TunDevice {
                 Ok(Self::Resource(resource.to_owned()))
             }
             other => Err(format!(
-                "`{other}` is none of `HostPath`, `Runtime` and the name of a device plugin's resource such as `example.com/tun`"
+                "invalid TUN device `{other}`; expected `HostPath`, `Runtime` or the name of a device plugin's resource such as `example.com/tun`"
             )),
         }
     }
@@ -105,7 +105,7 @@ pub enum Defect {
     )]
     Missing,
     #[error(
-        "the sidecar `getvpn` must be the first of `initContainers`, or what comes before it would run unprotected"
+        "the sidecar `getvpn` must be the first of `initContainers`, or earlier containers would run unprotected"
     )]
     NotFirst,
     /// Without `restartPolicy: Always`, the sidecar would be an ordinary run-once init container.
@@ -215,7 +215,7 @@ pub(super) fn warnings(members: &[&GroupMember]) -> Vec<String> {
         .collect();
     if stated.windows(2).any(|pair| pair[0] != pair[1]) {
         warnings.push(
-            "getvpn: the pod's GroupMembers differ in `sidecar.resources`; the first by name decides"
+            "getvpn: the pod's GroupMembers differ in `sidecar.resources`; the first by name is used"
                 .to_owned(),
         );
     }

@@ -41,7 +41,7 @@ pub fn faults(
     let admitted = |one: &String| one == ANY || one == image;
     if image != repository(own) && !admission.images.iter().any(admitted) {
         let message = format!(
-            "the operator does not admit images of `{image}`, which would get the group's keys; its flag `--admitted-image` does"
+            "image repository `{image}` is not allowed, and key servers have access to the group's keys; allow it with the operator flag `--admitted-image`"
         );
         faults.push(refuse("spec.keyServers.image", message));
     }
@@ -50,7 +50,7 @@ pub fn faults(
         let expected = key_server_identity(&set, &inputs.namespace);
         if !names.contains(&expected) {
             let message = format!(
-                "the certificate in Secret `{secret}` is not for `{expected}`, so that the Secret is for something else"
+                "the certificate in Secret `{secret}` is not for `{expected}`, so the key servers may not use this Secret"
             );
             faults.push(refuse("spec.authentication.certificate.secretRef", message));
         }
@@ -59,7 +59,7 @@ pub fn faults(
     let is_foreign = host.spec.authentication.mode == AuthenticationMode::Certificate
         && source.is_some_and(|source| source.issuer != CertificateIssuer::Internal);
     if is_foreign && host.spec.authorization.mode == AuthorizationMode::Disabled {
-        let message = "'Disabled' lets everybody join who has any certificate of the authority in `ca.crt`, that of a web server too; name `subjects`";
+        let message = "'Disabled' lets any certificate from the CA in `ca.crt` join the group, even a web server's; list the allowed `subjects`";
         faults.push(refuse("spec.authorization.mode", message.to_owned()));
     }
     faults

@@ -127,7 +127,7 @@ mod tests {
         let present = Present {
             dns_names: vec!["a".to_owned()],
             not_before: 0,
-            not_after: i64::try_from(90 * DAY).expect("small"),
+            not_after: i64::try_from(90 * DAY).expect("90 days fit in an i64"),
             issued_by_us: true,
         };
         (wanted, present)

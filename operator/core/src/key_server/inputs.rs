@@ -103,7 +103,7 @@ impl Inputs {
             usize::try_from(value)
                 .ok()
                 .filter(|value| (1..=most).contains(value))
-                .ok_or_else(|| invalid(field, &format!("{value} is not from 1 to {most}")))
+                .ok_or_else(|| invalid(field, &format!("{value} is outside the range 1 to {most}")))
         };
         let port = |field: &str, value: i32| {
             number(field, value, 65_535).map(|port| u16::try_from(port).unwrap_or(u16::MAX))
@@ -206,7 +206,7 @@ fn fit(first: &GetVpnGroup, guest: &GetVpnGroup) -> Result<(), Rejection> {
     let (own, theirs) = (source(guest), source(first));
     if both_by_certificate && (own.issuer != theirs.issuer || own.secret_ref != theirs.secret_ref) {
         let message = format!(
-            "must name the issuer and Secret that `{first_name}` names: key servers have one certificate"
+            "must use the same issuer and Secret as `{first_name}`: shared key servers have one certificate"
         );
         return refuse("spec.authentication.certificate", message);
     }
@@ -237,9 +237,9 @@ fn certificate(groups: &[&GetVpnGroup]) -> Result<Option<Certificate>, String> {
         (CertificateIssuer::Secret, Some(reference)) => {
             Ok(Some(Certificate::Secret(reference.name)))
         }
-        (CertificateIssuer::Secret, None) => Err("'Secret' needs `secretRef`".to_owned()),
+        (CertificateIssuer::Secret, None) => Err("issuer 'Secret' requires `secretRef`".to_owned()),
         (CertificateIssuer::CertManager, _) => Err(
-            "'CertManager' is not served by this version; use 'Internal', or 'Secret' with a Secret that cert-manager fills"
+            "'CertManager' is not supported by this version; use 'Internal', or 'Secret' with a Secret that cert-manager manages"
                 .to_owned(),
         ),
     }

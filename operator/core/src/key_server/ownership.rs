@@ -74,7 +74,7 @@ pub fn explain(foreign: &[Foreign]) -> String {
     };
     let _ = write!(
         text,
-        " {is} there and not of {whom}, which leaves {them} alone and needs the name: delete {them} or make {them} again under another name{or}"
+        " {is} not owned by {whom}, which needs the name and will not modify {them}: delete {them} or recreate {them} under another name{or}"
     );
     text
 }

@@ -20,7 +20,7 @@ pub enum PreSharedKeyError {
     )]
     Empty(String),
     #[error(
-        "Secret `{secret}`: `{entry}` is no key; write at least 32 hexadecimal digits, for example from `openssl rand -hex 32`"
+        "Secret `{secret}`: `{entry}` is not a valid key; use at least 32 hexadecimal digits, for example from `openssl rand -hex 32`"
     )]
     Malformed { secret: String, entry: String },
 }
@@ -73,7 +73,7 @@ pub fn file(
             file,
             "- identity: {{ type: {kind}, value: \"{identity}\" }}\n  key: \"{digits}\"\n"
         )
-        .expect("a String takes everything");
+        .expect("writing to a String cannot fail");
     }
     Ok(file)
 }
@@ -115,7 +115,8 @@ mod tests {
             "0011",
             "secret passphrase that is long enough to be one",
         ] {
-            let error = file("psk", "wan", &entries(&[("key", key)])).expect_err("no key");
+            let error =
+                file("psk", "wan", &entries(&[("key", key)])).expect_err("the key is invalid");
             let text = error.to_string();
             assert!(text.contains("`psk`") && text.contains("`key`"), "{text}");
             assert!(key.is_empty() || !text.contains(key), "{text}");

@@ -56,24 +56,26 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Waiting {
     /// The StatefulSet controller has not yet observed the current spec.
-    #[error("the StatefulSet's controller to take notice")]
+    #[error("waiting for the StatefulSet controller to observe the update")]
     StatefulSet,
-    #[error("key server {0} to be created")]
+    #[error("waiting for key server {0} to be created")]
     Pod(usize),
-    #[error("key server {0} to end")]
+    #[error("waiting for key server {0} to terminate")]
     Ending(usize),
-    #[error("key server {0} to become ready")]
+    #[error("waiting for key server {0} to become ready")]
     Ready(usize),
-    #[error("the key servers to have a primary")]
+    #[error("waiting for the key servers to elect a primary")]
     Primary,
-    #[error("more key servers to be reachable: without {0} the others would have no majority")]
+    #[error(
+        "waiting for more key servers to be reachable: stopping key server {0} would break the quorum"
+    )]
     Majority(usize),
-    #[error("key server {0} to catch up")]
+    #[error("waiting for key server {0} to catch up")]
     CatchUp(usize),
     /// The key server exists but has not joined the Raft cluster.
-    #[error("key server {0} to be taken into the cooperation")]
+    #[error("waiting for key server {0} to join the Raft cluster")]
     Admission(usize),
-    #[error("a key server that can take over from {0}")]
+    #[error("waiting for a key server that can take over leadership from key server {0}")]
     Successor(usize),
 }
 

@@ -27,15 +27,15 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
     }
     if key_servers.replicas <= 1 {
         return Some(
-            "`keyServers.deadPeerDetection` is ignored: there is one key server, so none watches it"
+            "`keyServers.deadPeerDetection` is ignored: a single key server has no peers to monitor"
                 .to_owned(),
         );
     }
     let mode = match wanted.mode {
         DeadPeerDetectionMode::Periodic => {
             return Some(
-                "`keyServers.deadPeerDetection` has no effect: key servers hear of one another several times a second, \
-                 and count one as gone after three seconds"
+                "`keyServers.deadPeerDetection` has no effect: key servers exchange heartbeats \
+                 several times a second and consider a peer dead after three seconds"
                     .to_owned(),
             );
         }
@@ -43,8 +43,8 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
         DeadPeerDetectionMode::Disabled => "Disabled",
     };
     Some(format!(
-        "`keyServers.deadPeerDetection.mode` '{mode}' is not followed: key servers that work together must watch one \
-         another all the time; set it to 'Periodic'"
+        "`keyServers.deadPeerDetection.mode` '{mode}' is ignored: key servers in a Raft cluster \
+         must monitor each other continuously; set it to 'Periodic'"
     ))
 }
 
@@ -52,8 +52,8 @@ fn watch(key_servers: &KeyServers) -> Option<String> {
 /// both.
 fn pair(key_servers: &KeyServers) -> Option<String> {
     (key_servers.replicas == 2).then(|| {
-        "`keyServers.replicas` 2 is no more than 1 for rekeys: one of them votes, and without it no key is made until it is \
-         back; `status.keyServers.peers` shows which; choose 3"
+        "`keyServers.replicas` 2 adds no redundancy for rekeys: only one key server votes, and \
+         rekeys stop while it is down; `status.keyServers.peers` shows the voter; choose 3"
             .to_owned()
     })
 }
@@ -63,8 +63,8 @@ fn interface(key_servers: &KeyServers) -> Option<String> {
     let name = key_servers.registration.interface_name.as_deref();
     name.filter(|name| !name.is_empty()).map(|name| {
         format!(
-            "`keyServers.registration.interfaceName` '{name}' has no effect: key servers answer registrations on every \
-             interface"
+            "`keyServers.registration.interfaceName` '{name}' has no effect: key servers accept \
+             registrations on every interface"
         )
     })
 }
@@ -94,7 +94,7 @@ fn lifetimes(wanted: &Registration) -> Option<String> {
     }
     (!set.is_empty()).then(|| {
         format!(
-            "of `registration` nothing acts on {}: the association of a registration ends by itself seconds after it",
+            "setting {} in `registration` has no effect: the IKE SA is deleted a few seconds after a registration",
             set.join(", ")
         )
     })

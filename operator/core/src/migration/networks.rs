@@ -87,7 +87,9 @@ impl Observed<'_> {
     pub fn evidence(&self) -> Evidence {
         let Some(registered) = self.registered else {
             return Evidence {
-                not_applied: Some("the key servers do not have the step yet".to_owned()),
+                not_applied: Some(
+                    "the key servers have not applied the migration step yet".to_owned(),
+                ),
                 ..Evidence::default()
             };
         };

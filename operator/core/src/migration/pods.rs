@@ -123,7 +123,7 @@ impl Observed<'_> {
         let not_ready = match self.status.step {
             InboundOnly => {
                 let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
-                let not_adopted = "open connections would break; end them, or set `migration.openConnections: Reset`";
+                let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
                 // A pod that has just joined may be in neither `pods` nor `not_joined`.
                 let is_early = self.controller.seconds_at_step(self.status) < MIN_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
@@ -190,7 +190,7 @@ impl Observed<'_> {
     fn not_applied(&self, own: &[&PodState<'_>], expected: usize) -> Option<String> {
         let (step, what) = (self.status.step, "members have not confirmed the step");
         if own.len() < expected || own.iter().any(|it| it.step != step.min(Bidirectional)) {
-            return Some("the roster does not have the step yet".to_owned());
+            return Some("the migration step has not been published on the roster yet".to_owned());
         }
         if step == Strict {
             return self.lacking(what, own, |it| it.denies_outsiders);

@@ -37,7 +37,7 @@ fn of_pod(objects: &Manifests, place: usize, pod: usize) -> WatchAnswer {
     };
     let surroundings = Surroundings::default();
     configuration(identity, &[membership], &surroundings, &Services::default())
-        .expect("everything is there")
+        .expect("the inputs are complete")
 }
 
 fn objects(of_first: &str) -> Manifests {
@@ -105,7 +105,7 @@ fn key_servers_without_a_priority_have_100_95_90_and_so_on() {
     let priorities = |key_servers: &str| {
         let text = group("voice", 7, "").replace("keyServers: {}", key_servers);
         let objects = load(&text);
-        let inputs = Inputs::new(&objects.groups[0], &[], &defaults).expect("sound");
+        let inputs = Inputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs");
         let file = operator_core::key_server::build::config::text(&inputs);
         let read: Value = serde_saphyr::from_str(&file).expect("YAML");
         let members = read["cooperative"]["initialMembers"].as_array().cloned();
@@ -140,11 +140,11 @@ fn with_selection_spread_the_pods_begin_evenly_with_all_key_servers() {
             assert_eq!(
                 order.len(),
                 4,
-                "the others come behind, and the Service last"
+                "the list has all three key servers, then the Service"
             );
             assert_eq!(order[3], "10.96.0.20:4500");
             let same = split(&of_pod(&objects, 0, pod)).1;
-            assert_eq!(order, same, "a pod begins with the same one each time");
+            assert_eq!(order, same, "a pod always gets the same order");
             *first.entry(order[0].to_string()).or_insert(0) += 1;
         }
         first

@@ -65,7 +65,10 @@ fn every_example_becomes_a_valid_policy() {
             if let RekeyTransport::Multicast { address, .. } = built.rekey.transport {
                 let first = &built.security_associations[0].rules[0];
                 assert_eq!(first.action, Action::Deny);
-                assert!(first.destination.contains(&address), "rekeys stay clear");
+                assert!(
+                    first.destination.contains(&address),
+                    "rekeys are exempt from ESP"
+                );
             }
             seen += 1;
         }

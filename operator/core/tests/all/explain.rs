@@ -62,7 +62,7 @@ fn the_rule_that_fits_a_packet_is_named_or_the_mirror_that_is_missing() {
     );
     assert_eq!(
         says(&tcp("10.2.0.1", "10.1.0.1", (443, 50_000))),
-        "no rule fits it, so it goes unencrypted; rule `web` of `early` encrypts the other way only: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
+        "no rule matches, so the packet is sent unencrypted; rule `web` of `early` encrypts only the reverse direction: a rule from 10.2.0.0/16 to 10.1.0.0/16 is missing"
     );
     assert_eq!(
         explain(&policy, &tcp("192.0.2.1", "10.1.0.1", (1, 2))),

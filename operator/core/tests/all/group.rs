@@ -73,7 +73,7 @@ fn of_two_objects_with_one_order_the_older_is_accepted() {
         [(
             "a".to_owned(),
             "OrderConflict",
-            "10 is the order of `b` already; each SecurityAssociation of a group needs its own"
+            "order 10 is already used by `b`; each SecurityAssociation of a group needs a unique order"
                 .to_owned()
         )]
     );
@@ -127,7 +127,7 @@ fn a_group_has_at_most_100_permit_rules_and_200_security_associations() {
         [(
             "c".to_owned(),
             "LimitExceeded",
-            "with this object there would be 202 SAs in the group, at most 200 are allowed; a permit rule takes two, or four when its ends differ; summarise prefixes".to_owned()
+            "with this object there would be 202 SAs in the group, at most 200 are allowed; a permit rule takes two, or four when its source and destination differ; summarise prefixes".to_owned()
         )]
     );
 
@@ -168,7 +168,7 @@ fn rules_for_the_way_back_and_implicit_ones_count_for_the_limit_of_an_object() {
     assert!(
         rejections[1]
             .message
-            .contains("there would be 65 rules here"),
+            .contains("there would be 65 rules in this object"),
         "{rejections:?}"
     );
 }

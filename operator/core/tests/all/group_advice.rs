@@ -73,7 +73,7 @@ fn a_watch_among_key_servers_is_ignored_with_a_note_when_there_is_one() {
         let spec = format!("  keyServers: {{ replicas: 1, deadPeerDetection: {{ {set} }} }}\n");
         assert_eq!(
             said(&spec),
-            "revision abc; `keyServers.deadPeerDetection` is ignored: there is one key server, so none watches it"
+            "revision abc; `keyServers.deadPeerDetection` is ignored: a single key server has no peers to monitor"
         );
     }
     assert_eq!(said("  keyServers: { replicas: 1 }\n"), "revision abc");
@@ -89,7 +89,7 @@ fn a_watch_that_is_not_periodic_among_several_key_servers_is_warned_of() {
     };
     for mode in ["OnDemand", "Disabled"] {
         let message = with_mode(mode);
-        let wanted = format!("`keyServers.deadPeerDetection.mode` '{mode}' is not followed");
+        let wanted = format!("`keyServers.deadPeerDetection.mode` '{mode}' is ignored");
         assert!(message.contains(&wanted), "{message}");
         assert!(message.ends_with("set it to 'Periodic'"), "{message}");
     }
@@ -102,13 +102,13 @@ fn fields_that_nothing_acts_on_are_named_when_they_are_set() {
     assert!(other.contains("has no effect"), "{other}");
     assert_eq!(
         said("  keyServers: { registration: { interfaceName: wan0 } }\n"),
-        "revision abc; `keyServers.registration.interfaceName` 'wan0' has no effect: key servers answer registrations on \
-         every interface"
+        "revision abc; `keyServers.registration.interfaceName` 'wan0' has no effect: key servers \
+         accept registrations on every interface"
     );
     assert_eq!(
         said("  keyServers: {}\n  registration: { memberLifetimeSeconds: 600 }\n"),
-        "revision abc; of `registration` nothing acts on memberLifetimeSeconds: the association of a registration ends \
-         by itself seconds after it"
+        "revision abc; setting memberLifetimeSeconds in `registration` has no effect: the IKE SA \
+         is deleted a few seconds after a registration"
     );
     let acted_on =
         "requestLimit: 500, resourceThresholdPercent: 50, proposals: [{ dhGroup: X25519 }]";
@@ -139,7 +139,7 @@ fn a_limit_of_registrations_below_the_number_of_members_is_warned_of() {
 #[test]
 fn two_key_servers_are_said_to_be_no_more_than_one() {
     let message = said("  keyServers: { replicas: 2 }\n");
-    assert!(message.contains("one of them votes"), "{message}");
+    assert!(message.contains("only one key server votes"), "{message}");
     for enough in [1, 3] {
         let spec = format!("  keyServers: {{ replicas: {enough} }}\n");
         assert_eq!(said(&spec), "revision abc");

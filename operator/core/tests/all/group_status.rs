@@ -122,7 +122,7 @@ fn the_sas_that_a_policy_takes_and_rules_that_were_added_by_themselves_are_shown
         policy: Some(figures),
         ..facts(&objects.groups[0], &observed)
     });
-    let shown = status.policy.expect("figures");
+    let shown = status.policy.expect("a policy status");
     assert_eq!(
         (shown.permit_rules, shown.security_associations),
         (100, 200)
@@ -159,7 +159,7 @@ fn the_selector_of_the_key_servers_and_the_addresses_it_found_show_together() {
     assert_eq!(
         resolved(&starting),
         [Some("10.244.1.7".to_owned()), None],
-        "one has no address yet"
+        "the second pod has no address yet"
     );
     let started = key_servers([Some("10.244.1.7"), Some("fd00::9")]);
     assert_eq!(started.selector, starting.selector);
@@ -219,13 +219,13 @@ fn key_servers_that_are_cut_off_are_named_with_what_they_do() {
         "{words}"
     );
     assert!(
-        words.ends_with("new ones get the same until those end"),
+        words.ends_with("new members get the current keys until they expire"),
         "{words}"
     );
     let refuse = "  registration: { withoutQuorum: Refuse }\n";
     let (status, reason, words) = said(refuse, split().split_off(3));
     assert_eq!((status.as_str(), reason.as_str()), ("False", "QuorumLost"));
-    assert!(words.ends_with("new ones cannot register"), "{words}");
+    assert!(words.ends_with("new members cannot register"), "{words}");
     // A joining key server has no quorum yet, but is not partitioned because the primary reaches
     // it.
     let joining = vec![answer(0, "Primary", 5), answer(1, "NoQuorum", 5)];
@@ -341,9 +341,17 @@ fn a_group_whose_keys_end_without_others_is_not_ready() {
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(said(9_000, 0), "True Current");
-    assert_eq!(said(9_000, 59_000), "True Current", "a moment");
+    assert_eq!(
+        said(9_000, 59_000),
+        "True Current",
+        "a short delay is tolerated"
+    );
     assert_eq!(said(9_000, 61_000), "False RekeyOverdue");
-    assert_eq!(said(0, 1_000), "False RekeyOverdue", "none is left");
+    assert_eq!(
+        said(0, 1_000),
+        "False RekeyOverdue",
+        "all keys have expired"
+    );
 }
 
 #[test]
@@ -387,8 +395,12 @@ fn key_servers_that_began_anew_are_counted_once_they_serve_and_one_lost_volume_i
     };
     let mut mixed = others(true);
     mixed.push(first("NoQuorum"));
-    assert_eq!(said(mixed), of("a", 0), "somebody still has it");
-    assert_eq!(said(Vec::new()), of("a", 0), "nobody answers");
+    assert_eq!(
+        said(mixed),
+        of("a", 0),
+        "one key server still has the old cluster ID"
+    );
+    assert_eq!(said(Vec::new()), of("a", 0), "no key server responds");
     assert_eq!(said(others(false)), of("a", 0), "there are no keys yet");
     assert_eq!(said(others(true)), of("b", 1));
     assert_eq!(said(others(true)), of("b", 1));
@@ -433,7 +445,11 @@ fn a_group_is_not_ready_when_all_members_had_the_time_to_register_and_none_did()
         format!("{} {}", condition.status, condition.reason)
     };
     assert_eq!(said(&[]), "True Ready");
-    assert_eq!(said(&[(&new, false)]), "True Ready", "it may be starting");
+    assert_eq!(
+        said(&[(&new, false)]),
+        "True Ready",
+        "a new pod may still be starting"
+    );
     assert_eq!(said(&[(&old, false), (&new, false)]), "True Ready");
     assert_eq!(said(&[(&old, true), (&old, false)]), "True Ready");
     assert_eq!(said(&[(&old, false)]), "False NoMemberRegistered");

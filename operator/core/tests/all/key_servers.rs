@@ -26,7 +26,7 @@ fn inputs(more: &str, collector: Option<&str>, image_pull_secrets: &[&str]) -> I
             authorities: Some("trusted".to_owned()).filter(|_| endpoint.starts_with("https")),
         }),
     };
-    Inputs::new(&objects.groups[0], &[], &defaults).expect("sound")
+    Inputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs")
 }
 
 fn pod(inputs: &Inputs) -> PodSpec {
@@ -90,7 +90,9 @@ fn key_servers_are_told_the_collector_and_replaced_to_hear_of_another() {
 #[test]
 fn key_servers_name_the_secrets_for_their_image_and_are_made_again_to_use_them() {
     let (with, without) = (inputs("", None, &["registry"]), inputs("", None, &[]));
-    let named = pod(&with).image_pull_secrets.expect("named");
+    let named = pod(&with)
+        .image_pull_secrets
+        .expect("image pull secrets are set");
     assert_eq!(named.len(), 1);
     assert_eq!(named[0].name, "registry");
     assert_eq!(pod(&without).image_pull_secrets, None);
@@ -165,7 +167,11 @@ fn key_servers_are_told_when_the_operator_renews_their_certificates() {
     assert_eq!(told(""), 30 * 86_400);
     assert_eq!(told("renewBeforeSeconds: 600"), 600);
     let short = "durationSeconds: 3600, renewBeforeSeconds: 3000";
-    assert_eq!(told(short), 1800, "no new certificate is due at once");
+    assert_eq!(
+        told(short),
+        1800,
+        "the window is capped at half the lifetime"
+    );
 }
 
 /// Member pods always have certificates from the operator's CA, even if another CA issued the key
@@ -321,12 +327,12 @@ fn whoever_reads_that_names_are_taken_learns_which_and_what_to_do() {
     let secret = object("Secret", "news-admin", Some("news"));
     assert_eq!(
         explain(std::slice::from_ref(&secret)),
-        "Secret `news-admin` is there and not of this group, which leaves it alone and needs the name: delete it or make it again under another name, or give the group another name"
+        "Secret `news-admin` is not owned by this group, which needs the name and will not modify it: delete it or recreate it under another name, or give the group another name"
     );
     let map = object("ConfigMap", "news-ks", Some("news"));
     let set = object("StatefulSet", "news-ks", Some("news"));
     let both = explain(&[secret, map, set]);
-    let names = "Secret `news-admin`, ConfigMap `news-ks` and StatefulSet `news-ks` are there";
+    let names = "Secret `news-admin`, ConfigMap `news-ks` and StatefulSet `news-ks` are not owned";
     assert!(both.starts_with(names), "{both}");
     let ours = explain(&[object("ConfigMap", "getvpn-enrolment", None)]);
     assert!(ours.ends_with("under another name"), "{ours}");
@@ -362,7 +368,11 @@ fn a_group_gets_no_program_no_secret_and_no_member_that_somebody_else_admits() {
     let image = |admitted: &[&str]| {
         let mut objects = load(&group("voice", 7, ""));
         let host = &mut objects.groups[0];
-        let key_servers = host.spec.key_servers.as_mut().expect("some");
+        let key_servers = host
+            .spec
+            .key_servers
+            .as_mut()
+            .expect("the group has key servers");
         key_servers.image = Some("registry.example/anything:1".to_owned());
         let mut inputs = inputs("", None, &[]);
         inputs.image = "registry.example/anything:1".to_owned();

@@ -58,7 +58,7 @@ fn every_preset_is_written_out_by_default() {
             all[1].destination_ports.len()
         ),
         (Ok(vec![(8080, 8080)]), 0),
-        "what the pod sends to the node is the answer of a probed port"
+        "the flow matches responses from the probed port"
     );
     assert_eq!(ends(&all[2]), (None, Some("10.96.0.10/32".to_owned())));
     assert_eq!(ends(&all[5]), (None, Some("198.51.100.7/32".to_owned())));
@@ -162,12 +162,17 @@ fn a_selector_that_fits_no_pod_is_told_with_the_labels_that_pods_have() {
     let misspelt = "  podSelector: { matchLabels: { app: wbe } }\n";
     let message = said(misspelt, &[server.clone(), web.clone(), web.clone()]).expect("found");
     assert!(
-        message.starts_with("there is no pod with `app=wbe` yet; pods here have `app=web`; "),
+        message.starts_with(
+            "there is no pod with `app=wbe` yet; pods in this namespace have `app=web`; "
+        ),
         "{message}"
     );
     let other = "  podSelector: { matchLabels: { tier: edge } }\n";
     let message = said(other, &[server.clone(), web.clone()]).expect("found");
-    assert!(message.contains("pods here have `app=web`; "), "{message}");
+    assert!(
+        message.contains("pods in this namespace have `app=web`; "),
+        "{message}"
+    );
     let message = said(misspelt, &[server]).expect("found");
     assert!(message.contains("no other pod"), "{message}");
     for fine in [

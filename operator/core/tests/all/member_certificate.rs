@@ -70,7 +70,7 @@ fn a_certificate_is_for_the_name_of_one_group_member() {
 fn it_is_signed_for_whoever_may_be_the_member_and_refused_with_the_reason_otherwise() {
     assert_eq!(said("", "", |_| {}), None);
     let refused = |group_spec, member_spec, change: fn(&mut Facts<'_>)| {
-        said(group_spec, member_spec, change).expect("refused")
+        said(group_spec, member_spec, change).expect("the request is denied")
     };
     assert_eq!(refused("", "", |facts| facts.allowed = false), "NotAllowed");
     assert_eq!(
@@ -94,7 +94,7 @@ fn it_is_signed_for_whoever_may_be_the_member_and_refused_with_the_reason_otherw
         group: None,
         pod_has_name: false,
     };
-    let refusal = judge(&edge(), &authority).expect_err("no authorities");
+    let refusal = judge(&edge(), &authority).expect_err("CA usages are denied");
     assert_eq!(refusal.reason, "UnknownUsage");
 }
 
@@ -109,7 +109,7 @@ fn who_may_not_ask_learns_nothing_about_what_there_is() {
         pod_has_name: true,
     };
     let objects = load(&[group("voice", 7, ""), member("edge", "voice", "")].concat());
-    let judged = |member| judge(&edge(), &facts(member)).expect_err("refused");
+    let judged = |member| judge(&edge(), &facts(member)).expect_err("the request is denied");
     let refusal = judged(Some(&objects.members[0]));
     assert_eq!(refusal, judged(None));
     assert!(refusal.message.contains("`mallory`"), "{refusal:?}");
@@ -141,11 +141,17 @@ fn a_group_member_is_that_of_a_gateway_once_it_was_certified_while_no_pod_took_p
     };
     assert!(!is_gateway(edge));
     assert!(!is_gateway(&with(edge, false, false)));
-    assert!(!is_gateway(&with(edge, true, true)), "pods go on");
+    assert!(
+        !is_gateway(&with(edge, true, true)),
+        "a GroupMember with pods is not a gateway"
+    );
     assert!(!is_gateway(&with(web, true, false)));
     let gateway = with(edge, true, false);
     assert!(is_gateway(&gateway));
-    assert!(is_gateway(&with(&gateway, false, false)), "it stays one");
+    assert!(
+        is_gateway(&with(&gateway, false, false)),
+        "the gateway condition is permanent"
+    );
 }
 
 #[test]
@@ -160,6 +166,6 @@ fn a_gateway_gets_no_certificate_through_a_reference_to_another_namespace() {
         group: Some(&objects.groups[0]),
         pod_has_name: false,
     };
-    let refusal = judge(&edge(), &facts).expect_err("refused");
+    let refusal = judge(&edge(), &facts).expect_err("the request is denied");
     assert_eq!(refusal.reason, "OtherNamespace");
 }

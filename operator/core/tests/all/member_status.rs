@@ -94,9 +94,13 @@ fn a_change_that_some_pods_did_not_take_is_not_done_and_they_are_named() {
         holds(&partial, POLICY_IN_SYNC),
         ("False".to_owned(), "StalePolicy".to_owned())
     );
-    assert_eq!(holds(&partial, READY).0, "False", "it is not done");
+    assert_eq!(
+        holds(&partial, READY).0,
+        "False",
+        "stale pods block readiness"
+    );
     let message = &find(&partial.conditions, POLICY_IN_SYNC)
-        .expect("there")
+        .expect("the condition exists")
         .message;
     assert!(message.contains("2 pods did not acknowledge"), "{message}");
     let named: Vec<_> = partial
@@ -193,7 +197,7 @@ fn unregistered(reason: &str, exposed: bool) -> (String, String) {
         sidecar_image: "sidecar:1",
         injection: injected(),
     });
-    let condition = find(&status.conditions, REGISTERED).expect("there");
+    let condition = find(&status.conditions, REGISTERED).expect("the condition exists");
     (condition.reason.clone(), condition.message.clone())
 }
 
@@ -208,7 +212,7 @@ fn a_member_that_is_not_admitted_is_told_from_one_that_finds_no_key_server() {
 fn a_pod_that_sends_in_clear_what_the_group_protects_is_told_from_one_that_holds_it_back() {
     let message = |exposed| unregistered("KeyServerUnreachable", exposed).1;
     assert_eq!(message(false), "1 of 1 pods are not registered");
-    assert!(message(true).ends_with("goes unencrypted in 1 of them"));
+    assert!(message(true).ends_with("is sent unencrypted by 1 of them"));
 }
 
 #[test]
@@ -275,7 +279,11 @@ fn pods_that_were_there_before_their_member_are_found_until_they_end_or_opt_out(
         .filter(|pod| is_concerned(pod, "phones", &members))
         .filter_map(|pod| pod.metadata.name.as_deref())
         .collect();
-    assert_eq!(concerned, ["member"], "it has one for another GroupMember");
+    assert_eq!(
+        concerned,
+        ["member"],
+        "a pod injected for another GroupMember is adopted"
+    );
     let found = without_sidecar(pods.iter().map(|pod| &pod.metadata), "phones", &members);
     assert_eq!(found, ["old-1", "old-2"]);
 }
@@ -298,7 +306,11 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
             sidecar_image: "sidecar:1",
             injection: injected(),
         });
-        let of = |kind| find(&status.conditions, kind).expect("there").clone();
+        let of = |kind| {
+            find(&status.conditions, kind)
+                .expect("the condition exists")
+                .clone()
+        };
         let (ready, registered) = (of(READY), of(REGISTERED));
         assert_eq!(ready.status, registered.status);
         (registered.status, registered.reason, registered.message)
@@ -334,7 +346,7 @@ fn no_pod_is_registered_with_a_group_that_there_is_not() {
             sidecar_image: "sidecar:1",
             injection: injected(),
         });
-        status.pods.expect("figures").registered
+        status.pods.expect("pod counts").registered
     };
     assert_eq!(registered(Some(&objects.groups[0])), 1);
     assert_eq!(registered(None), 0);
@@ -381,19 +393,19 @@ fn a_flow_that_stays_in_clear_but_is_not_freed_before_registration_is_pointed_ou
             injection: injected(),
         });
         find(&status.conditions, READY)
-            .expect("there")
+            .expect("the condition exists")
             .message
             .clone()
     };
     assert_eq!(
         message("{ localBypass: Exclude }"),
-        "every pod is in order; flow `ospf` of `bypass` is dropped until the first registration, as `failClosed.allowClear` does not hold it"
+        "all pods are healthy; flow `ospf` of `bypass` is dropped until the first registration, because it is not listed in `failClosed.allowClear`"
     );
     for quiet in [
         "{ localBypass: Include }",
         "{ localBypass: Exclude, allowClear: [{ name: routing, protocol: OSPF }] }",
     ] {
-        assert_eq!(message(quiet), "every pod is in order", "{quiet}");
+        assert_eq!(message(quiet), "all pods are healthy", "{quiet}");
     }
 }
 
@@ -461,7 +473,7 @@ fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is
             sidecar_image: "sidecar:1",
             injection: injected(),
         });
-        let ready = find(&status.conditions, READY).expect("there");
+        let ready = find(&status.conditions, READY).expect("the condition exists");
         ready.message.clone()
     };
     for asked in [None, Some(""), Some("everybody")] {
@@ -469,12 +481,12 @@ fn a_list_that_locks_everybody_out_is_pointed_out_until_somebody_says_that_it_is
         assert!(said.contains("locks you out"), "{said}");
         assert!(
             said.ends_with(
-                "if that is meant, annotate it with `getvpn.dev/management-access: none`"
+                "if this is intended, annotate the GroupMember with `getvpn.dev/management-access: none`"
             ),
             "{said}"
         );
     }
-    assert_eq!(message(Some("none")), "every pod is in order");
+    assert_eq!(message(Some("none")), "all pods are healthy");
 }
 
 // GET VPN row 60
@@ -494,7 +506,7 @@ fn the_selector_of_the_pods_and_the_addresses_it_found_show_together() {
             sidecar_image: "sidecar:1",
             injection: injected(),
         });
-        let pods = status.pods.expect("always there");
+        let pods = status.pods.expect("the pod status is always set");
         (pods.selector, pods.addresses)
     };
     let labels = "  podSelector: { matchLabels: { tier: edge, app: phone } }\n";
@@ -555,7 +567,7 @@ fn pods_and_nodes_without_multicast_are_named_as_soon_as_the_group_wants_it() {
     let multicast = "transport: Multicast, multicast: { address: 239.192.0.1 }";
     let message = said(multicast, "", &["eth0"]).expect("a condition");
     assert!(
-        message.contains("`eth0` does not carry in `web-2` on node `node-0`"),
+        message.contains("`eth0` does not support in `web-2` on node `node-0`"),
         "{message}"
     );
     assert!(!message.contains("web-1"), "{message}");
@@ -595,7 +607,7 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
         status_with(&facts, noticed.into_iter().collect()).conditions
     };
     let conditions = judge("192.168.0.0/16");
-    let ready = find(&conditions, READY).expect("there");
+    let ready = find(&conditions, READY).expect("the condition exists");
     assert_eq!(
         (ready.status.as_str(), ready.reason.as_str()),
         ("False", "NoPermitRule")
@@ -615,8 +627,8 @@ fn a_member_whose_pods_no_rule_encrypts_is_not_ready_and_names_them_and_the_reme
     // With one address covered, the GroupMember is ready and the message lists the uncovered
     // address.
     let conditions = judge("10.0.0.0/8");
-    let ready = find(&conditions, READY).expect("there");
-    let in_clear = find(&conditions, TRAFFIC_IN_CLEAR).expect("there");
+    let ready = find(&conditions, READY).expect("the condition exists");
+    let in_clear = find(&conditions, TRAFFIC_IN_CLEAR).expect("the condition exists");
     assert_eq!(ready.status, "True");
     assert_eq!(in_clear.reason, "AddressWithoutPermitRule");
     for condition in [ready, in_clear] {
@@ -650,7 +662,9 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
             sidecar_image: "sidecar:1",
             injection: injected(),
         });
-        let registered = find(&status.conditions, REGISTERED).expect("there").clone();
+        let registered = find(&status.conditions, REGISTERED)
+            .expect("the condition exists")
+            .clone();
         objects.members[0].status = Some(status);
         (registered.status, registered.reason)
     };
@@ -680,6 +694,6 @@ fn new_pods_of_jobs_and_roll_outs_are_no_fault_for_a_minute_and_those_that_end_a
     assert_eq!(MemberPod::new(&ending("Never")), None);
     assert!(
         MemberPod::new(&ending("Always")).is_some(),
-        "it starts again"
+        "the container will be restarted"
     );
 }

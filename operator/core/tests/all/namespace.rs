@@ -102,7 +102,7 @@ fn references_do_not_cross_namespaces() {
     assert_eq!(
         words(&judgement),
         Vec::<String>::new(),
-        "no namespace is the default one"
+        "an omitted namespace means `default`"
     );
 }
 
@@ -118,7 +118,7 @@ fn shared_key_servers_must_be_told_who_may_join_each_group() {
     assert_eq!(
         found,
         [
-            "AuthorizationRequired GetVpnGroup `voice`: spec.authorization.mode: may not be 'Disabled' while `data` uses the same key servers; say who may join this group"
+            "AuthorizationRequired GetVpnGroup `voice`: spec.authorization.mode: may not be 'Disabled' while `data` uses the same key servers; specify which members may join this group"
         ]
     );
 }
@@ -136,7 +136,7 @@ fn key_servers_are_not_borrowed_from_a_borrower() {
     assert_eq!(
         found,
         [
-            "InvalidReference GetVpnGroup `video`: spec.keyServersFrom.groupRef.name: `data` has no key servers of its own; name the group that has `keyServers`"
+            "InvalidReference GetVpnGroup `video`: spec.keyServersFrom.groupRef.name: `data` has no key servers of its own; reference a group that has `keyServers`"
         ]
     );
 }
@@ -154,7 +154,7 @@ fn one_set_of_key_servers_has_each_number_once() {
     assert_eq!(
         found,
         [
-            "GroupIDConflict GetVpnGroup `data`: spec.groupID: 1 is the number of `voice`, which the same key servers serve already"
+            "GroupIDConflict GetVpnGroup `data`: spec.groupID: group ID 1 is already used by `voice` on the same key servers"
         ]
     );
 }
@@ -171,7 +171,7 @@ fn a_member_tries_only_key_servers_there_are() {
     assert_eq!(
         found,
         [
-            "InvalidValue GroupMember `bad`: spec.keyServerOrder: names key server 3, but the group has 3, numbered from 0"
+            "InvalidValue GroupMember `bad`: spec.keyServerOrder: refers to key server 3, but the group has 3, numbered from 0"
         ]
     );
 }
@@ -195,7 +195,7 @@ fn a_member_that_would_choose_key_servers_is_refused_and_they_are_named() {
         assert_eq!(
             selecting(labels),
             [
-                "InvalidValue GroupMember `all`: spec.podSelector.matchLabels: chooses the key servers of `voice`; a key server cannot be a member: name labels that only members have"
+                "InvalidValue GroupMember `all`: spec.podSelector.matchLabels: selects the key servers of `voice`; a key server cannot be a member: use labels that only members have"
             ]
         );
     }

@@ -151,7 +151,7 @@ fn members_decide_as_the_policies_say() {
 #[test]
 fn the_network_gets_a_policy_that_closes_nothing_and_lets_encrypted_packets_through() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let beside = for_the_network(&policy("db", &spec)).expect("one");
+    let beside = for_the_network(&policy("db", &spec)).expect("a companion policy");
     let beside = serde_json::to_value(beside).expect("JSON");
     assert_eq!(beside["metadata"]["name"], "getvpn-db");
     let spec = &beside["spec"];
@@ -162,7 +162,11 @@ fn the_network_gets_a_policy_that_closes_nothing_and_lets_encrypted_packets_thro
     assert_eq!(spec["ingress"], json!([{ "ports": esp }]));
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
     let beside = serde_json::from_value(beside).expect("a policy");
-    assert_eq!(for_the_network(&beside), None, "once is enough");
+    assert_eq!(
+        for_the_network(&beside),
+        None,
+        "a companion policy gets no companion"
+    );
 }
 
 #[test]

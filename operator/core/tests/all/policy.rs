@@ -372,7 +372,8 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
 
     let manifests = load(&[group("wan", 1, spec), association("")].concat());
     let validated = validate(&manifests.groups[0], &manifests.security_associations);
-    let refused = build(&validated.expect("served")).expect_err("GDOI has no word for it");
+    let refused =
+        build(&validated.expect("served")).expect_err("GDOI cannot express UDP encapsulation");
     let refused = refused.to_string();
     assert!(refused.contains("encapsulation is Udp"), "{refused}");
 }

@@ -75,7 +75,11 @@ fn key_servers_that_left_volumes_all_begin_before_there_are_fewer() {
         ..goal()
     };
     assert_eq!(replicas(&again, None), 3);
-    assert_eq!(replicas(&again, set(3)), 3, "until they have a primary");
+    assert_eq!(
+        replicas(&again, set(3)),
+        3,
+        "scale-down waits for a primary"
+    );
     let new = Goal { kept: 0, ..again };
     assert_eq!(replicas(&new, None), 1);
     assert_eq!(replicas(&new, set(3)), 1);

@@ -144,7 +144,7 @@ fn a_service_counts_by_an_endpoint_by_a_pod_or_by_what_its_selector_can_only_fit
     assert_eq!(
         found.services[1].ports[0].endpoints,
         [],
-        "it stays while it has no endpoint, so that no packet reaches the node"
+        "a Service without endpoints stays translated, so that no packet reaches the node"
     );
 }
 
@@ -364,8 +364,16 @@ fn hints_hold_when_every_ready_endpoint_has_them_and_one_fits() {
     };
     let zone = |name: &str| json!({ "forZones": [{ "name": name }] });
     assert_eq!(zones(zone("a"), zone("b")), ["10.244.0.3"]);
-    assert_eq!(zones(zone("b"), zone("b")).len(), 2, "none fits");
-    assert_eq!(zones(zone("a"), Value::Null).len(), 2, "one has none");
+    assert_eq!(
+        zones(zone("b"), zone("b")).len(),
+        2,
+        "no hint matches the zone"
+    );
+    assert_eq!(
+        zones(zone("a"), Value::Null).len(),
+        2,
+        "one endpoint has no hints"
+    );
     let node =
         |name: &str| json!({ "forZones": [{ "name": "a" }], "forNodes": [{ "name": name }] });
     assert_eq!(zones(node("node-2"), node("node-1")), ["10.244.1.3"]);

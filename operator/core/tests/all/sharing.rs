@@ -80,7 +80,7 @@ fn the_refusal_is_the_same_whether_or_not_the_group_exists() {
         let judgement = validate(&groups, &own.security_associations, &own.members);
         judgement.rejection("GroupMember", "all").cloned()
     };
-    let missing = refusal(&[]).expect("refused");
+    let missing = refusal(&[]).expect("the GroupMember is rejected");
     assert_eq!(missing.reason, Reason::NotAllowed);
     assert_eq!(refusal(&platform("").groups), Some(missing));
     assert_eq!(refusal(&platform(SHOP).groups), None);

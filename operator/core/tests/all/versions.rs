@@ -140,11 +140,15 @@ fn members_newer_than_a_key_server_are_named_with_it_before_a_rekey_can_fail() {
     assert_eq!(
         said(&["0.10.0", "0.9.0", "0.10.0"], &mixed).as_deref(),
         Some(
-            "newer than key server `voice-ks-1` (0.9.0): `web-0` (0.10.0), `web-2` (0.10.0); upgrade the key servers first, or a rekey may fail"
+            "members are newer than key server `voice-ks-1` (0.9.0): `web-0` (0.10.0), `web-2` (0.10.0); upgrade the key servers first, or a rekey may fail"
         )
     );
-    assert_eq!(said(&["0.10.0", "0.10.0"], &mixed), None, "all are as new");
-    assert_eq!(said(&[], &mixed), None, "no key server was asked");
+    assert_eq!(
+        said(&["0.10.0", "0.10.0"], &mixed),
+        None,
+        "no member is newer than the key servers"
+    );
+    assert_eq!(said(&[], &mixed), None, "no key server was queried");
     let unreadable = [("web-0", "")];
     assert_eq!(said(&["0.9.0"], &unreadable), None);
 }
@@ -166,13 +170,18 @@ fn a_member_too_old_for_what_is_asked_of_it_is_named_with_the_feature() {
             "`multicastDelivery: HeadEndReplication` needs members of version 0.1.0: `web-1` (0.0.9); restart them"
         )
     );
-    let direction = said(&pods, "", "  direction: InboundOptional\n").expect("named");
+    let direction =
+        said(&pods, "", "  direction: InboundOptional\n").expect("the outdated member is reported");
     assert!(
         direction.contains("`direction: InboundOptional`"),
         "{direction}"
     );
-    assert_eq!(said(&pods, "", ""), None, "nothing new is asked for");
-    assert_eq!(said(&pods[..1], copies, ""), None, "it is new enough");
+    assert_eq!(said(&pods, "", ""), None, "no newer feature is configured");
+    assert_eq!(
+        said(&pods[..1], copies, ""),
+        None,
+        "the member is new enough"
+    );
 }
 
 #[test]
@@ -185,7 +194,7 @@ fn a_group_names_pods_that_are_members_without_a_group_member() {
         let status = with_members(&[], members);
         find(&status.conditions, PODS_LEFT_BEHIND).cloned()
     };
-    let condition = judge(&["web-0", "web-1"]).expect("there");
+    let condition = judge(&["web-0", "web-1"]).expect("the condition exists");
     assert_eq!(condition.reason, "GroupMemberGone");
     assert!(
         condition.message.contains("`web-0`, `web-1`"),
@@ -207,10 +216,10 @@ fn no_certificate_for_reading_is_issued_while_a_key_server_takes_it_for_an_admin
         problem: None,
     };
     let mut observed = Observed::default();
-    assert!(!observed.know_readers(), "nobody is there to know them");
+    assert!(!observed.know_readers(), "there are no key servers");
     observed.pods = (0..2).map(|ordinal| (ordinal, pod(ordinal))).collect();
     observed.servers = BTreeMap::from([server(0, "2")]);
-    assert!(!observed.know_readers(), "one says nothing");
+    assert!(!observed.know_readers(), "one key server has not responded");
     let (_, mut earlier) = server(1, "1");
     earlier.knows_readers = false;
     observed.servers.insert(1, earlier);

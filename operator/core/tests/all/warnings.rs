@@ -93,7 +93,7 @@ fn a_rule_without_its_mirror_raises_a_warning_that_names_the_flipped_one() {
     assert_eq!(
         warnings(&[one_way]),
         [
-            "MissingMirror: no rule encrypts what answers rule `web`: from 10.2.0.0/16 port 443 to 10.1.0.0/16"
+            "MissingMirror: no rule encrypts the return traffic of rule `web`: from 10.2.0.0/16 port 443 to 10.1.0.0/16"
         ]
     );
     let back = "name: back, action: Permit, protocol: TCP, source: 10.2.0.0/16, destination: 10.1.0.0/16, sourcePorts: [\"443\"], mirror: Disabled";
@@ -115,7 +115,7 @@ fn many_rules_for_adjacent_networks_bring_the_hint_to_summarise() {
     assert_eq!(
         warnings(&refs),
         [
-            "40 permit rules are for adjacent networks that 2 would cover (10.3.0.0/19, 10.3.32.0/21); fewer, wider rules take fewer SAs"
+            "40 permit rules cover adjacent networks and could be merged into 2 (10.3.0.0/19, 10.3.32.0/21); fewer, wider rules take fewer SAs"
         ]
     );
     let apart: Vec<String> = (0..40)
@@ -204,7 +204,7 @@ fn a_flow_that_one_member_keeps_in_clear_changes_nothing_for_the_others() {
     assert_eq!(others[0], all[0]);
     assert!(
         all[1].iter().any(|flow| flow.name == "ospf"),
-        "the flow is there"
+        "the bypass flow is exempt"
     );
 }
 
@@ -262,18 +262,18 @@ fn pods_with_no_address_in_any_permit_rule_are_found() {
     assert_eq!(
         left_out(&[&other], &[&["192.168.7.1"], &["10.244.1.7"], &[]]),
         ["b"],
-        "one is covered, and one has no address yet"
+        "pod a is covered, and pod c has no address yet"
     );
     assert_eq!(
         left_out(&[&other], &[&["fd00::7", "192.168.7.1"], &["fd00::8"]]),
         ["a partly", "b"],
-        "no rule is about the other IP version"
+        "no rule covers the other IP version"
     );
     let web = "name: web, action: Permit, protocol: TCP, source: 192.168.0.0/16, destination: 10.244.0.0/16, destinationPorts: [\"443\"], mirror: Disabled";
     assert_eq!(
         left_out(&[web], &[&["10.244.1.7"]]),
         [""; 0],
-        "a port, and one way, are enough"
+        "a one-way rule for one port counts as coverage"
     );
     // A rule for one protocol or for other hosts does not exempt the rest of the pod's traffic.
     for beside in [
@@ -302,7 +302,11 @@ fn pods_that_are_in_clear_on_purpose_are_not_pointed_out() {
         assert_eq!(left_out(&[deny, &other], "", "", pod), [""; 0], "{deny}");
     }
     let stream = "name: stream, action: Permit, source: 192.168.0.0/16, destination: 239.1.0.0/16";
-    assert_eq!(left_out(&[stream], "", "", pod), [""; 0], "it may receive");
+    assert_eq!(
+        left_out(&[stream], "", "", pod),
+        [""; 0],
+        "any pod may receive multicast"
+    );
     let receives = "  direction: ReceiveOnly\n";
     for (of_group, of_member, warns) in [
         ("", "", true),

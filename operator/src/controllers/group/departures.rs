@@ -46,7 +46,7 @@ impl Primary<'_> {
                 namespace,
                 group,
                 %error,
-                "cannot tell the key servers about members whose pods are gone; retrying"
+                "cannot report members of terminated pods to the key servers; retrying"
             );
             return rows;
         }
@@ -55,7 +55,7 @@ impl Primary<'_> {
             namespace,
             group,
             members = registration_ids.len(),
-            "told the key servers about members whose pods are gone"
+            "reported members of terminated pods to the key servers"
         );
         // Invalidate the cached member list, because a new pod with the same name may have
         // registered since it was fetched.

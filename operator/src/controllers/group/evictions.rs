@@ -43,12 +43,12 @@ impl Primary<'_> {
         }
         for member in known.identities.iter().cloned() {
             let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
-            evicted.asking("evict again who was evicted")?;
+            evicted.asking("restore evictions")?;
         }
         tracing::info!(
             group = self.name,
             members = known.identities.len(),
-            "the key servers may have lost their state; evicted members are evicted again"
+            "the key servers may have lost their state; reapplied the recorded evictions"
         );
         Ok(())
     }
@@ -72,7 +72,7 @@ impl Primary<'_> {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::BadRequest => {
                 return Ok(None);
             }
-            other => other.asking("list who was evicted")?,
+            other => other.asking("list evicted members")?,
         };
         let identities = listed.into_iter().map(|identity| identity.exact);
         self.memory.evicted = Some(EvictedStatus {

@@ -273,7 +273,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
     let (namespace, size) = (&inputs.namespace, &inputs.key_servers.storage.size);
     let api: Api<PersistentVolumeClaim> = Api::namespaced(worker.context.client.clone(), namespace);
     for name in claims {
-        let what = || format!("{GROW} {namespace}/{name} grow to {size}");
+        let what = || format!("{GROW} {namespace}/{name} to {size}");
         let found = api.get_metadata_opt(name).await.doing(what)?;
         // Check ownership again, because an unrelated PVC may have taken the name.
         let Some(claim) = found.filter(|it| is_claim_of(&inputs.group, &it.metadata)) else {
@@ -295,7 +295,7 @@ async fn recreate(worker: &Worker, inputs: &Inputs, uid: String) -> Result<(), E
     let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
     let api: Api<StatefulSet> = Api::namespaced(worker.context.client.clone(), namespace);
     let deleted = api::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
-    deleted.doing(|| format!("make StatefulSet {namespace}/{name} again"))
+    deleted.doing(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
 }
 
 async fn stateful_set(
@@ -350,9 +350,12 @@ async fn execute_step(
             if let Step::Remove(ordinal) = step {
                 let name = names::pod(group, *ordinal);
                 let removed = client.remove_peer(&name).await;
-                removed.asking(&format!("take key server {name} out"))?;
+                removed.asking(&format!("remove key server {name} from the Raft cluster"))?;
             } else {
-                client.step_down().await.asking("hand leadership on")?;
+                client
+                    .step_down()
+                    .await
+                    .asking("transfer Raft leadership")?;
             }
         }
         Step::Replace { ordinal, uid } => {

@@ -177,7 +177,7 @@ impl Primary<'_> {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
                 return Ok(Pushed::Refused(body.message));
             }
-            other => other.asking("give the key servers the policy")?,
+            other => other.asking("push the policy to the key servers")?,
         };
         tracing::info!(
             group = wanted.name,
@@ -207,7 +207,7 @@ impl Primary<'_> {
         let found = api::read::<Secret>(client, "Secret", self.namespace, &reference.name).await?;
         let Some(secret) = found else {
             let message = format!(
-                "there is no Secret `{}`; make one with `{SIGNING_KEY}` (encrypted PKCS#8) and `{PASSPHRASE}`",
+                "Secret `{}` does not exist; create it with `{SIGNING_KEY}` (encrypted PKCS#8) and `{PASSPHRASE}`",
                 reference.name
             );
             return Ok(Some(("SecretNotFound", message)));
@@ -265,7 +265,7 @@ impl Primary<'_> {
         }
         let request = SigningKeyRotationRequest::default();
         let rotated = self.client.rotate_signing_key(self.name, &request).await;
-        let key = rotated.asking("replace the signing key")?;
+        let key = rotated.asking("rotate the signing key")?;
         tracing::info!(
             group = self.name,
             label = key.label,
@@ -285,7 +285,7 @@ impl Primary<'_> {
         // rekeys.
         if self.memory.rekey_request.as_ref() != Some(&request) {
             let asked = self.client.rekey(self.name, &RekeyRequest::default()).await;
-            asked.asking("ask for a rekey")?;
+            asked.asking("request a rekey")?;
             self.memory.rekey_request = Some(request.clone());
         }
         Ok(Some(request))

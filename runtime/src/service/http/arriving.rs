@@ -17,10 +17,10 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unfinished<E> {
     /// The client did not send the body before the deadline.
-    #[error("the request did not arrive in time")]
+    #[error("timed out reading the request body")]
     Late,
     /// The endpoint's buffer limit was reached, and this client is the largest consumer.
-    #[error("too much is asked at the same time")]
+    #[error("concurrent request bodies exceed the server's buffer limit")]
     TooMuch,
     #[error(transparent)]
     Connection(E),

@@ -49,12 +49,15 @@ async fn ask(stream: &mut TcpStream) -> String {
     let request = b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.expect("sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("answered");
+    stream
+        .read_to_string(&mut answer)
+        .await
+        .expect("a response");
     answer
 }
 
 async fn is_closed(stream: &mut TcpStream) -> bool {
-    stream.read(&mut [0]).await.expect("in order") == 0
+    stream.read(&mut [0]).await.expect("read succeeds") == 0
 }
 
 #[tokio::test]
@@ -102,7 +105,10 @@ async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_the
         stream.write_all(part).await.expect("sent");
         // `100 Continue` confirms that the server has read the headers.
         let mut go_on = [0; 25];
-        stream.read_exact(&mut go_on).await.expect("an answer");
+        stream
+            .read_exact(&mut go_on)
+            .await
+            .expect("an interim response");
         assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"{").await.expect("sent");
         unfinished.push(stream);
@@ -113,9 +119,12 @@ async fn whoever_asks_is_answered_while_as_many_unfinished_requests_stand_as_the
         b"POST / HTTP/1.1\r\nhost: test\r\nconnection: close\r\ncontent-length: 4\r\n\r\ngood";
     good.write_all(request).await.expect("sent");
     let mut answer = String::new();
-    good.read_to_string(&mut answer).await.expect("answered");
+    good.read_to_string(&mut answer).await.expect("a response");
     assert!(answer.ends_with("good"), "{answer:?}");
-    assert!(is_closed(&mut unfinished[0]).await, "the oldest made room");
+    assert!(
+        is_closed(&mut unfinished[0]).await,
+        "the oldest connection is evicted"
+    );
 }
 
 #[tokio::test]

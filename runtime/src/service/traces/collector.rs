@@ -52,7 +52,10 @@ impl HttpClient for Collector {
         };
         match &answer {
             Ok(answer) if answer.status().is_success() => self.taken(&host),
-            Ok(answer) => self.refused(&host, &format!("it answers {}", answer.status())),
+            Ok(answer) => self.refused(
+                &host,
+                &format!("the collector returned HTTP {}", answer.status()),
+            ),
             Err(error) => self.refused(&host, &crate::causes(&**error)),
         }
         answer
@@ -92,7 +95,7 @@ impl Line {
         let config = if secure {
             config
                 .with_native_roots()
-                .map_err(|error| format!("the system's certificate authorities: {error}"))?
+                .map_err(|error| format!("cannot load the system's CA certificates: {error}"))?
         } else {
             config.with_root_certificates(Arc::new(RootCertStore::empty()))
         };

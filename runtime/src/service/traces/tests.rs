@@ -24,7 +24,9 @@ fn a_collector_gets_work_with_its_parts_its_times_and_its_failure() {
     let address = format!("{}/v1/traces", collector.address);
     let traces = Traces::new("keyserver", &address).expect("an address");
     let second = Duration::from_secs(1);
-    let begun = clock::now().checked_sub(3 * second).expect("up for longer");
+    let begun = clock::now()
+        .checked_sub(3 * second)
+        .expect("uptime exceeds three seconds");
     traces.record("registration", begun, |span| {
         span.set("getvpn.result", "refused");
         span.part("commit", begun + second, begun + 2 * second);
@@ -53,7 +55,7 @@ fn work_and_end() -> Duration {
     }
     traces.finish();
     let took = clock::now().duration_since(begun);
-    listener.accept().expect("it was asked");
+    listener.accept().expect("the exporter connected");
     took
 }
 
@@ -74,8 +76,10 @@ fn without_work_nobody_is_asked() {
     let traces = Traces::new("gm-sidecar", &address).expect("an address");
     assert!(LazyLock::get(&traces.sender).is_none(), "no thread");
     traces.finish();
-    listener.set_nonblocking(true).expect("a flag");
-    let asked = listener.accept().expect_err("nobody comes");
+    listener
+        .set_nonblocking(true)
+        .expect("non-blocking mode is set");
+    let asked = listener.accept().expect_err("no connection is made");
     assert_eq!(asked.kind(), ErrorKind::WouldBlock);
 }
 
@@ -83,7 +87,7 @@ fn without_work_nobody_is_asked() {
 fn an_address_that_is_no_url_is_refused_with_a_remedy_and_not_repeated() {
     for address in ["collector:4317/v1/traces", "name:password@collector", ""] {
         let error = Traces::new("operator", address).err().expect("no URL");
-        assert!(error.contains("name one such as `http://"), "{error}");
+        assert!(error.contains("use a URL such as `http://"), "{error}");
         assert!(!error.contains("password"), "{error}");
     }
 }

@@ -47,7 +47,7 @@ impl<J: Send + 'static> LiveCapture<J> {
         judge: J,
         each: impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError> + Send + 'static,
     ) -> Result<Self, LabError> {
-        let (stopped, stop) = std::io::pipe().map_err(LabError::system("make a pipe"))?;
+        let (stopped, stop) = std::io::pipe().map_err(LabError::system("create a pipe"))?;
         let (ready, started) = mpsc::channel();
         let namespace = namespace.to_owned();
         let thread = std::thread::Builder::new()

@@ -89,7 +89,7 @@ fn an_answer_that_was_not_offered_is_ignored_and_the_real_one_believed() {
         .wire
         .iter()
         .find(|sighting| !sighting.to_server)
-        .expect("an answer")
+        .expect("a response")
         .payload
         .clone();
     let message = Message::parse(&genuine).expect("a message");
@@ -110,7 +110,7 @@ fn an_answer_that_was_not_offered_is_ignored_and_the_real_one_believed() {
         pair.inject_to_member(&forged);
         assert!(
             pair.member.poll_transmit().is_none(),
-            "nothing follows from it"
+            "the member must ignore the forged response"
         );
     }
     pair.registered();
@@ -165,7 +165,7 @@ fn a_silent_key_server_is_given_up() {
             exchange: ExchangeType::IKE_SA_INIT
         })
     ));
-    assert_eq!(pair.wire.len(), 8, "the request and seven repetitions");
+    assert_eq!(pair.wire.len(), 8, "the request and seven retransmissions");
     assert!(
         pair.wire
             .windows(2)

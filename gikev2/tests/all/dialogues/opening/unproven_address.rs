@@ -23,11 +23,15 @@ fn under_load_a_cookie_is_demanded_and_then_honoured() {
     assert_eq!(
         openings.len(),
         4,
-        "request, cookie, request with cookie, answer"
+        "request, cookie, request with cookie, response"
     );
     assert!(clear_notify(openings[1], NotifyType::COOKIE).is_some());
     assert!(openings[1].payload.len() < openings[0].payload.len());
-    assert_eq!(&openings[1].payload[8..16], [0; 8], "no SPI: no state");
+    assert_eq!(
+        &openings[1].payload[8..16],
+        [0; 8],
+        "a stateless cookie response must have a zero responder SPI"
+    );
     let repeated = Message::parse(&openings[2].payload).expect("a message");
     assert!(
         matches!(&repeated.clear[0], Payload::Notify(notify) if notify.notify_type == NotifyType::COOKIE)
@@ -113,7 +117,7 @@ fn no_answer_to_an_unproven_address_is_longer_than_its_request() {
         let mut openings = pair.wire.iter().filter(|sighting| exchange(sighting) == 34);
         let (request, answer) = (
             openings.next().expect("a request"),
-            openings.next().expect("an answer"),
+            openings.next().expect("a response"),
         );
         assert!(answer.payload.len() <= request.payload.len());
     }

@@ -62,7 +62,7 @@ fn a_flow_out_of_clear_traffic_is_encrypted_from_the_change_on_and_accepted_both
     assert_eq!(plan(&list), std::slice::from_ref(&kept));
     assert_eq!(list.unnamed, [selector("10.2.0.0/16")]);
 
-    let change = list.due.expect("a change to come");
+    let change = list.due.expect("a pending switchover");
     assert_eq!(change, now + DELAY);
     list.settle(&next, change, |_, _| Some(now));
     assert_eq!(list.rules(), next);
@@ -72,7 +72,7 @@ fn a_flow_out_of_clear_traffic_is_encrypted_from_the_change_on_and_accepted_both
         [kept.clone(), line("10.2.0.0/16", true, false)]
     );
 
-    let end = list.due.expect("an end");
+    let end = list.due.expect("a transition end time");
     list.settle(&next, end, |_, _| Some(now));
     assert_eq!(plan(&list), [kept, line("10.2.0.0/16", true, true)]);
     assert_eq!((list.due, list.other.as_ref()), (None, None));

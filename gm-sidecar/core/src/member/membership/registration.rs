@@ -42,11 +42,11 @@ impl Membership {
             // If no rekey arrived during the attempt, older state means that the key servers were
             // restored from a backup. Accept their state in that case.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.asked_at)
-                .then_some("a rekey has overtaken the key server's answer"),
+                .then_some("the key server's response is older than the last rekey"),
             // A key server without a quorum provides TEKs but no Rekey SA, and its state may be
             // stale.
             Some(_) if self.keys.outdate(&candidates) => {
-                Some("the key server has missed changes of the group")
+                Some("the key server has outdated group state")
             }
             _ => None,
         };

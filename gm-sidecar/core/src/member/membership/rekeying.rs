@@ -130,7 +130,9 @@ impl Membership {
         let new_rekey_sa = match (&mut self.receiver, &rekey.rekey) {
             (Some(Receiver::GIkev2(receiver)), _) => receiver.handle_inband(now, &rekey),
             (_, None) => Ok(None),
-            (_, Some(_)) => Err(RekeyError::Content("nothing tells who signs rekeys")),
+            (_, Some(_)) => Err(RekeyError::Content(
+                "no key is known for verifying rekey signatures",
+            )),
         };
         match new_rekey_sa {
             Ok(new_rekey_sa) => {

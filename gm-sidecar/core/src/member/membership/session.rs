@@ -139,7 +139,7 @@ impl Membership {
                 let awaited = session.registering;
                 self.session = None;
                 if awaited {
-                    let cause = "the key server ended the IKE SA".to_owned();
+                    let cause = "the key server deleted the IKE SA".to_owned();
                     let kind = FailureKind::KeyServerNotReady;
                     self.fail_attempt(now, key_server, kind, cause, entropy);
                 } else {
@@ -172,19 +172,19 @@ impl Membership {
             ),
             Refusal::AuthorizationFailed if only_receives => (
                 FailureKind::NotAuthorized,
-                "we are not authorised for this group, or not as a sender; a member that only receives also asks for a Sender-ID, because it needs their width to detect replays",
+                "this member is not authorised for this group, or not as a sender; a receive-only member also requests a Sender-ID, because it needs the Sender-ID width to detect replays",
             ),
             Refusal::AuthorizationFailed => (
                 FailureKind::NotAuthorized,
-                "we are not authorised for this group",
+                "this member is not authorised for this group",
             ),
             Refusal::RegistrationFailed => (
                 FailureKind::KeyServerNotReady,
-                "the key server cannot register us now",
+                "the key server cannot accept registrations right now",
             ),
             Refusal::NoProposalChosen => (
                 FailureKind::NoCommonAlgorithms,
-                "the group needs algorithms that we lack, or does not accept those we register with (`proposals`)",
+                "the group requires algorithms that this member does not support, or rejects the algorithms offered for registration (`proposals`)",
             ),
         };
         // Treat an unknown group as temporary, because a new group may not have reached its key

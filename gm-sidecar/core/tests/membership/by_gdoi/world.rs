@@ -176,7 +176,7 @@ impl World {
             } else if let Some(event) = self.member.poll_event() {
                 self.events.push(event.kind);
             } else if let Some(transmit) = self.member.poll_transmit() {
-                let header = Header::parse(&transmit.payload).expect("nothing but GDOI");
+                let header = Header::parse(&transmit.payload).expect("the member sends only GDOI");
                 if header.exchange == ExchangeType::GROUPKEY_PUSH_ACK {
                     self.acknowledgements.push(transmit);
                 } else {
@@ -217,7 +217,7 @@ impl World {
                 }
                 _ => Ok(()),
             };
-            answered.expect("an answer");
+            answered.expect("the key server responds");
         }
         arriving.extend(std::iter::from_fn(|| server.poll_transmit()).map(|it| it.payload));
         for datagram in arriving {

@@ -148,7 +148,7 @@ fn members_are_served_in_batches_that_acknowledgements_speed_up() {
     assert!(delivery.handle_acknowledgement(now, 1, 2));
     assert!(
         !delivery.handle_acknowledgement(now, 1, 2),
-        "only the first acknowledgement is news"
+        "a duplicate acknowledgement should be ignored"
     );
     assert_eq!(fixture.run(&mut delivery, now).0, [(4, 1)]);
     assert_eq!(delivery.poll_timeout(), Some(now + BATCH_PAUSE));
@@ -171,7 +171,7 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
         let mut bursts = Vec::new();
         let mut served = std::collections::BTreeSet::new();
         while served.len() < usize::from(members) {
-            let now = delivery.poll_timeout().expect("not over");
+            let now = delivery.poll_timeout().expect("delivery is still pending");
             let (sent, _) = fixture.run(&mut delivery, now);
             served.extend(sent.iter().map(|(member, _)| *member));
             bursts.push((now - start, sent.len()));
@@ -181,10 +181,10 @@ fn a_small_group_is_served_in_one_burst_and_a_large_one_in_bounded_batches() {
     assert_eq!(bursts(29), [(Duration::ZERO, 29)]);
     let large = bursts(300);
     assert!(large.iter().all(|(_, count)| *count <= 30), "{large:?}");
-    let (last, _) = large.last().expect("several");
+    let (last, _) = large.last().expect("at least one batch");
     assert!(
         *last < Duration::from_secs(2),
-        "long before any key ends: {last:?}"
+        "delivery should finish long before any key expires: {last:?}"
     );
 }
 
@@ -196,7 +196,7 @@ fn an_attempt_is_two_copies_and_after_the_last_the_member_counts_as_silent() {
     fixture.begin(&mut delivery, start);
     let mut copies = Vec::new();
     let finished = loop {
-        let now = delivery.poll_timeout().expect("not over");
+        let now = delivery.poll_timeout().expect("delivery is still pending");
         let (sent, finished) = fixture.run(&mut delivery, now);
         copies.extend(sent.iter().map(|_| now - start));
         if !finished.is_empty() {
@@ -245,7 +245,7 @@ fn a_member_gets_rekeys_in_their_order() {
     assert_eq!(
         fixture.run(&mut delivery, now).0,
         [(1, 2)],
-        "the other one waits"
+        "member 2 must acknowledge the first rekey before it gets the second"
     );
     delivery.handle_acknowledgement(now, 1, 2);
     let (sent, finished) = fixture.run(&mut delivery, now);
@@ -300,7 +300,7 @@ fn a_member_that_gives_up_on_one_rekey_is_tried_with_the_next() {
     fixture.begin(&mut delivery, now);
     let mut sent = Vec::new();
     while !delivery.is_idle() {
-        let now = delivery.poll_timeout().expect("not over");
+        let now = delivery.poll_timeout().expect("delivery is still pending");
         sent.extend(fixture.run(&mut delivery, now).0);
     }
     let copies = |number| sent.iter().filter(|(_, sent)| *sent == number).count();

@@ -27,12 +27,12 @@ fn certificate(name: &str) -> PeerCertificate {
     let mut authority = CertificateParams::new(Vec::new()).expect("parameters");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().expect("a key pair");
-    let authority = CertifiedIssuer::self_signed(authority, key).expect("an authority");
+    let authority = CertifiedIssuer::self_signed(authority, key).expect("a CA certificate");
     let mut own = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
     own.distinguished_name.push(DnType::CommonName, name);
     let key = KeyPair::generate().expect("a key pair");
     let own = own.signed_by(&key, &authority).expect("a certificate");
-    let anchors = TrustAnchors::new([authority.der().to_vec()]).expect("an authority");
+    let anchors = TrustAnchors::new([authority.der().to_vec()]).expect("valid trust anchors");
     let own: &[u8] = own.der();
     anchors.verify(&[own], UNIX_MS / 1_000).expect("valid")
 }

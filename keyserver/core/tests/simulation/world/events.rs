@@ -20,7 +20,7 @@ impl World {
                 return;
             }
         }
-        panic!("the world does not come to rest");
+        panic!("the simulation did not become idle");
     }
 
     /// Advances the clock by `duration` and fires timers in order.
@@ -146,7 +146,7 @@ impl World {
         for node in self.nodes.iter_mut().filter(|node| node.up && node.follows) {
             while let Some(octets) = self.log.get(node.applied) {
                 let command = Command::decode(octets).expect("a command");
-                let index = u64::try_from(node.applied).expect("a short log") + 1;
+                let index = u64::try_from(node.applied).expect("the log index fits in u64") + 1;
                 let outcome =
                     node.server
                         .handle_committed(self.now, index, &command, &mut self.entropy);
@@ -168,7 +168,7 @@ impl World {
     fn tell_replicated(&mut self) -> bool {
         let held = self.nodes.iter().filter(|node| node.up);
         let held = held.map(|node| node.applied).min().unwrap_or(0);
-        let held = u64::try_from(held).expect("a short log");
+        let held = u64::try_from(held).expect("the log index fits in u64");
         let mut progress = false;
         for node in self.nodes.iter_mut().filter(|node| node.up) {
             if let Some(index) = node.server.awaits_replication().filter(|it| *it <= held) {
@@ -250,7 +250,7 @@ impl World {
                 for receiver in &talking {
                     assert!(
                         receiver.opens(self.now, spi),
-                        "{at:?}: {} cannot open {}",
+                        "{at:?}: {} cannot decrypt traffic from {}",
                         receiver.name,
                         sender.name
                     );

@@ -94,7 +94,15 @@ pub(crate) struct World {
 }
 
 pub(crate) fn server_address(node: usize) -> SocketAddr {
-    SocketAddr::from(([172, 20, u8::try_from(node).expect("few nodes"), 2], 848))
+    SocketAddr::from((
+        [
+            172,
+            20,
+            u8::try_from(node).expect("the node index fits in u8"),
+            2,
+        ],
+        848,
+    ))
 }
 
 impl World {
@@ -154,7 +162,9 @@ impl World {
     }
 
     pub(crate) fn unix_ms(&self) -> u64 {
-        UNIX_MS + u64::try_from((self.now - self.start).as_millis()).expect("a short test")
+        UNIX_MS
+            + u64::try_from((self.now - self.start).as_millis())
+                .expect("the elapsed milliseconds fit in u64")
     }
 
     /// Adds a key server that has an empty state and does not receive the log yet. Returns its
@@ -259,7 +269,7 @@ impl World {
             }
             self.advance(Duration::from_millis(50));
         }
-        panic!("no answer to the administrator");
+        panic!("timed out waiting for the admin response");
     }
 
     pub(crate) fn put_policy(&mut self, policy: &GroupPolicy) -> Result<AdminAnswer, AdminError> {
@@ -277,7 +287,7 @@ impl World {
             self.members
                 .values()
                 .all(|member| member.registrations == 1),
-            "everybody is registered"
+            "all members should be registered"
         );
     }
 
@@ -344,7 +354,10 @@ impl World {
         for (octets, outcome) in self.log.iter().zip(&self.outcomes) {
             let command = Command::decode(octets).expect("a command");
             if let Some(first) = seen.insert(command.key, octets) {
-                assert!(first == octets, "one name, one command");
+                assert!(
+                    first == octets,
+                    "commands with the same idempotency key must be identical"
+                );
             } else if let (Outcome::Rekeyed { .. }, Action::Rekey(rekey)) =
                 (outcome, command.action)
             {

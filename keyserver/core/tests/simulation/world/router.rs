@@ -99,7 +99,7 @@ impl Router {
             assert_ne!(
                 octets.first_chunk(),
                 kek.as_ref(),
-                "it has the SPI of the KEK"
+                "a G-IKEv2 message must not use the GDOI KEK's SPI"
             );
             return None;
         }
@@ -159,7 +159,7 @@ impl Router {
                 initiator::Event::Policy(_) => assert!(initiator.accept(now, 1, entropy)),
                 initiator::Event::Registered(registration) => {
                     let receiver = Receiver::from_registration(now, &registration);
-                    self.receiver = receiver.expect("a KEK it can use");
+                    self.receiver = receiver.expect("a usable KEK");
                     self.registrations += 1;
                     self.keys.clear();
                     let sender_ids = registration.keys.sender_ids.as_ref();
@@ -200,7 +200,10 @@ impl Router {
             let ends = now + Duration::from_secs(tek.lifetime_seconds.into());
             let key = (key.encryption.as_bytes().to_vec(), ends);
             let before = self.keys.insert(tek.spi, key);
-            assert!(before.is_none(), "no key comes twice");
+            assert!(
+                before.is_none(),
+                "a router must not receive the same TEK twice"
+            );
         }
     }
 }

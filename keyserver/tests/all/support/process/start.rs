@@ -17,6 +17,6 @@ impl Processes {
     /// Counts the occurrences of `bytes` in the memory of key server `index`. Requires root.
     pub(crate) fn copies(&self, index: usize, octets: &[u8]) -> usize {
         let child = self.children[index].as_ref().expect("it runs");
-        processes::copies_in_memory(child.id(), octets).expect("its memory")
+        processes::copies_in_memory(child.id(), octets).expect("process memory is readable")
     }
 }

@@ -35,7 +35,7 @@ pub(super) async fn wait(
     while let Err(state) = check().await? {
         if clock::now() >= deadline {
             runtime::complain!(
-                "{what}: timed out: {state}. `kubectl getvpn diagnose` says more; the command can be repeated"
+                "{what}: timed out: {state}. Run `kubectl getvpn diagnose` for details; this command is safe to rerun"
             );
             return Ok(false);
         }
@@ -76,7 +76,7 @@ pub(super) async fn migrated(
                 return Ok(false);
             } else if now >= deadline {
                 runtime::complain!(
-                    "{what}: timed out: {}. The operator continues",
+                    "{what}: timed out: {}. The operator continues the migration",
                     with_names(to, &state).await
                 );
                 return Ok(false);

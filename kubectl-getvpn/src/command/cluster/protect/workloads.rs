@@ -53,7 +53,7 @@ pub(super) fn recreate_hint(pod: &Pod) -> String {
         return String::new();
     }
     format!(
-        "; no workload restarts `{}`, so create it again if this does not change",
+        "; no workload restarts `{}`, so recreate the pod manually if this persists",
         pod.name_any()
     )
 }

@@ -14,7 +14,7 @@ use crate::import::yaml::Node;
 pub(super) const MOST: usize = 64;
 const LONGEST_SUBJECT: usize = 256;
 /// Warning appended to each note about an authorization setting that could not be converted.
-const OPEN: &str = "everyone who is authenticated may join the result";
+const OPEN: &str = "any authenticated member may join the imported group";
 
 pub(super) struct Access {
     pub(super) authentication: Node,
@@ -60,7 +60,7 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
         && let Some((line, _)) = said.iter().find(|(_, other)| *other != pre_shared)
     {
         let message = format!(
-            "a group has one kind of authentication; the first policy decides, so members prove themselves by {}",
+            "a group supports only one authentication method; the first policy is used, so members authenticate by {}",
             if pre_shared {
                 "pre-shared key"
             } else {
@@ -70,7 +70,7 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
         notes.add(device.source, *line, Weight::Lost, message);
     }
     if let (Some(line), true) = (ike.pre_shared_keys.first(), pre_shared) {
-        let message = "pre-shared keys are not taken over: put a new one for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names";
+        let message = "pre-shared keys are not imported: put a new key for each member, at least 32 hexadecimal digits (`openssl rand -hex 32`), into the Secret that `preSharedKeySecretRef` names";
         notes.add(device.source, *line, Weight::Lost, message);
     }
     let mut identity = match ike.identity.as_deref() {
@@ -93,7 +93,7 @@ pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
             Err(why) => notes.add(device.source, *line, Weight::Lost, format!("{why}; {OPEN}")),
         }
     } else if let Some((line, _)) = by_address {
-        let message = "members are authorized by identity alone, no longer by address as well";
+        let message = "members are authorized by identity only; the address restriction is dropped";
         notes.add(device.source, *line, Weight::Changed, message);
     }
     let authentication = if pre_shared {
@@ -119,7 +119,7 @@ fn by_identity(
     let found = found.ok_or_else(missing)?;
     match (pre_shared, &found.domain) {
         (false, None) => {
-            let unfit = "its attributes cannot be written as patterns of subjects";
+            let unfit = "the DN attributes of the crypto identity cannot be converted to subject patterns";
             let subjects = Node::texts(subjects(found).ok_or(unfit)?);
             Ok(("DistinguishedName", mode("Certificate").with("subjects", subjects)))
         }
@@ -138,11 +138,11 @@ fn by_list(list: Option<&AccessList>, name: &str, pre_shared: bool) -> Result<No
     let nets = allowed(list.ok_or_else(missing)?);
     match nets.len() {
         _ if !pre_shared => {
-            Err("with certificates members are authorized by subject and not by address".into())
+            Err("members with certificates are authorized by subject, not by address".into())
         }
         1..=MOST => Ok(by_addresses(&nets)),
         count => Err(format!(
-            "the access list `{name}` becomes {count} prefixes; 1 to {MOST} are possible"
+            "the access list `{name}` expands to {count} prefixes, but only 1 to {MOST} are supported"
         )),
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
         let (portions, left_out) = portions::portions(rules, &mut room);
         if let (Some(first), true) = (left_out.first(), permits) {
             let message = format!(
-                "{} lines of the lists of `sa ipsec {}`, from line {first} on, are not in the result, and what they encrypt is not encrypted: a group has at most {} rules that permit and {} SAs, of which a rule takes two, or four when its ends differ; summarise prefixes",
+                "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
                 left_out.len(),
                 association.number,
                 operator_core::group::MOST_PERMITS,
@@ -48,7 +48,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
         }
         if !permits {
             let message = format!(
-                "`sa ipsec {}` has no entry that permits; it encrypts nothing and is left out",
+                "`sa ipsec {}` has no permit entry; it encrypts nothing and is omitted",
                 association.number
             );
             notes.add(device.source, association.line, Weight::Lost, message);
@@ -56,7 +56,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
         }
         if portions.len() > 1 {
             let message = format!(
-                "its list has more rules than one object may hold; it becomes {} objects with keys of their own",
+                "the access list has too many rules for one SecurityAssociation; it is split into {} SecurityAssociations with separate keys",
                 portions.len()
             );
             notes.add(device.source, association.line, Weight::Changed, message);
@@ -66,8 +66,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
         let anti_replay = anti_replay(device, association, notes);
         for portion in &portions {
             let Some(order) = order(association.number, &mut orders) else {
-                let message =
-                    "there are more associations than numbers for them; this one is left out";
+                let message = "no free `order` value remains; this SecurityAssociation is omitted";
                 notes.add(device.source, association.line, Weight::Lost, message);
                 continue;
             };
@@ -103,7 +102,7 @@ fn group_rules(
             }
             None => {
                 let message = format!(
-                    "there is no access list `{name}` in this configuration; what it encrypts is not encrypted by the result"
+                    "there is no access list `{name}` in this configuration; the imported group does not encrypt its traffic"
                 );
                 notes.add(device.source, *line, Weight::Lost, message);
             }
@@ -139,7 +138,7 @@ fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) ->
             let within = window.clamp(100, 100_000);
             if within != window {
                 let message = format!(
-                    "a window of {window} ms becomes {within} ms; 100 to 100000 is possible"
+                    "the anti-replay window of {window} ms becomes {within} ms; the allowed range is 100 to 100000"
                 );
                 notes.add(device.source, association.line, Weight::Changed, message);
             }
@@ -193,7 +192,7 @@ pub(super) fn encryption(
     let set = match transform_set(device, association) {
         Ok(set) => set,
         Err((line, why)) => {
-            let message = format!("{why}; the cipher is {STRONGEST}");
+            let message = format!("{why}; the cipher defaults to {STRONGEST}");
             notes.add(device.source, line, Weight::Lost, message);
             return STRONGEST;
         }
@@ -209,14 +208,18 @@ pub(super) fn encryption(
         Some(_) => "AES128GCM",
     };
     let change = match sizes {
-        (Some("192"), _) => Some("there is no key of 192 bits"),
+        (Some("192"), _) => Some("192-bit keys are not supported"),
         (Some(_), _) => None,
-        (None, Some("192")) => Some("CBC and a hash become GCM, which has no key of 192 bits"),
-        (None, Some(_)) => Some("CBC and a hash become GCM, which does both"),
-        (None, None) if words.contains(&"esp-null") || words.contains(&"esp-gmac") => {
-            Some("packets that are only authenticated do not exist here: they are encrypted too")
+        (None, Some("192")) => {
+            Some("GCM replaces CBC with HMAC, and 192-bit keys are not supported")
         }
-        (None, None) => Some("the cipher is not offered, a strong one takes its place"),
+        (None, Some(_)) => {
+            Some("GCM replaces CBC with HMAC, and provides both encryption and integrity")
+        }
+        (None, None) if words.contains(&"esp-null") || words.contains(&"esp-gmac") => {
+            Some("authentication-only transforms are not supported, so packets are also encrypted")
+        }
+        (None, None) => Some("the original cipher is not supported"),
     };
     let written = words.join(" ");
     if let Some(why) = change {
@@ -227,7 +230,7 @@ pub(super) fn encryption(
         .iter()
         .any(|word| word.starts_with("ah-") || *word == "comp-lzs")
     {
-        let message = format!("`{written}`: AH and compression are not offered");
+        let message = format!("`{written}`: AH and compression are not supported");
         notes.add(device.source, set.line, Weight::Lost, message);
     }
     cipher

@@ -35,15 +35,15 @@ pub(super) fn bypass(
             continue;
         }
         let why = if others().any(|split| split.may_encrypt(rule)) {
-            "that list holds for all groups of a member, and another one encrypts part of it"
+            "the list applies to all of a member's groups, and another group encrypts part of this traffic"
         } else if flows.len() >= MOST_FLOWS {
-            "that list is full"
+            "the list is full"
         } else {
             flows.push(rule.clone());
             continue;
         };
         let message = format!(
-            "`{}`: it is not in `bypass`: {why}; gateways encrypt these packets and drop them when a router sends them unencrypted",
+            "`{}`: not added to `bypass`: {why}; gateways encrypt these packets and drop them when a router sends them unencrypted",
             rule.text
         );
         notes.add(device.source, rule.line, Weight::Lost, message);

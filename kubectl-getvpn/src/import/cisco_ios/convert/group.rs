@@ -33,7 +33,7 @@ pub(super) fn addresses(plan: &Plan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr
     }
     if addresses.len() > MOST_KEY_SERVERS {
         let message = format!(
-            "group `{}` has {} key servers; {MOST_KEY_SERVERS} is the most",
+            "group `{}` has {} key servers; the maximum is {MOST_KEY_SERVERS}",
             group.name,
             addresses.len()
         );
@@ -48,7 +48,7 @@ pub(super) fn node(plan: &Plan<'_>, devices: &[Device], notes: &mut Notes) -> No
     let timing = timing::decide(device, server, notes);
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
-            "the RSA key `{label}` is not in a configuration; the key servers make one of 3072 bits (`kubectl getvpn rsa import {} --file FILE --label LABEL` brings one along)",
+            "the RSA key `{label}` is not part of the configuration text; the key servers generate a new 3072-bit key (`kubectl getvpn rsa import {} --file FILE --label LABEL` imports an existing key)",
             plan.name
         );
         notes.add(device.source, *line, Weight::Hint, message);
@@ -91,7 +91,7 @@ pub(super) fn begun(plan: &Plan<'_>, notes: &mut Notes) -> Node {
     let id = number(plan.identity);
     if plan.identity != GroupIdentity::Number(id) {
         let message = format!(
-            "identity {what} becomes the number {id}, which members must name: groups have numbers up to 2147483647"
+            "identity {what} becomes group ID {id}, which members must use; group IDs are numbers up to 2147483647"
         );
         notes.add(device.source, group.line, Weight::Changed, message);
     }
@@ -124,7 +124,7 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
             continue;
         };
         if !(1..=100).contains(&priority) {
-            let message = format!("priority {priority} is not possible; 1 to 100 is");
+            let message = format!("priority {priority} is out of range; it must be 1 to 100");
             notes.add(server_device.source, line, Weight::Lost, message);
             continue;
         }
@@ -148,7 +148,7 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
         let seconds = keepalive.seconds.clamp(10, 3_600);
         if seconds != keepalive.seconds {
             let message = format!(
-                "a keepalive every {} s becomes one every {seconds} s",
+                "the keepalive interval of {} s becomes {seconds} s",
                 keepalive.seconds
             );
             notes.add(device.source, keepalive.line, Weight::Changed, message);
@@ -198,11 +198,11 @@ fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node
         (None, true) => return None,
         (None, false) => {
             let message =
-                "rekeys are multicast, but there is no `rekey address`; they go by unicast";
+                "rekeys are multicast, but there is no `rekey address`; unicast is used instead";
             return changed(server.line, message);
         }
         (Some((line, _)), true) => {
-            let message = "rekeys go by unicast, their multicast address is not needed";
+            let message = "rekeys use unicast, so the multicast address is ignored";
             return changed(*line, message);
         }
     };
@@ -217,7 +217,7 @@ fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node
         .filter(|address| address::is_routable_multicast(*address));
     let (Some(entry), Some(address)) = (entry, address) else {
         let message = format!(
-            "the access list `{name}` names no multicast address that routers forward; rekeys go by unicast"
+            "the access list `{name}` contains no routable multicast address; rekeys use unicast instead"
         );
         return changed(*line, &message);
     };

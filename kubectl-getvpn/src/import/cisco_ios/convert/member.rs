@@ -30,7 +30,7 @@ pub(super) fn nodes(
             .and_then(|name| device.groups.iter().find(|group| group.name == *name));
         let Some(group) = found else {
             let message = format!(
-                "crypto map `{}`: it names no group of this configuration and is left out",
+                "crypto map `{}` refers to no group in this configuration and is omitted",
                 map.name
             );
             notes.add(device.source, map.line, Weight::Lost, message);
@@ -38,7 +38,7 @@ pub(super) fn nodes(
         };
         if group.server.is_some() {
             let message = format!(
-                "group `{}`: a key server cannot be a member of its own group; the member is left out",
+                "group `{}`: a key server cannot be a member of its own group; the member is omitted",
                 group.name
             );
             notes.add(device.source, map.line, Weight::Lost, message);
@@ -51,7 +51,7 @@ pub(super) fn nodes(
         nodes.extend(member(device, group, map, plans, names, notes));
     }
     if joined.len() > 1 {
-        let message = "this member takes part in several groups: the one whose GroupMember comes first in its configuration decides first";
+        let message = "this member belongs to several groups; their rules apply in the order in which the GroupMembers appear in its configuration";
         notes.add(device.source, 0, Weight::Hint, message);
     }
     for group in &device.groups {
@@ -81,7 +81,7 @@ fn member(
         .collect();
     if let Some(other) = maps.iter().find(|other| other.list != map.list) {
         let message = format!(
-            "crypto map `{}`: a member has one list for all its interfaces; that of line {} is taken",
+            "crypto map `{}`: a member has one access list for all its interfaces; the list of the crypto map on line {} is used",
             other.name, map.line
         );
         notes.add(device.source, other.line, Weight::Lost, message);
@@ -93,7 +93,7 @@ fn member(
         .collect();
     if interfaces.is_empty() {
         let message = format!(
-            "crypto map `{}` is on no interface; the member is left out",
+            "crypto map `{}` is not applied to any interface; the member is omitted",
             map.name
         );
         notes.add(device.source, map.line, Weight::Lost, message);
@@ -175,24 +175,25 @@ fn interface_fields(
     let ours = |index: usize| format!("eth{index}");
     for (index, interface) in interfaces.iter().enumerate() {
         let (name, here) = (&interface.name, ours(index));
-        let message =
-            format!("interface {name} is called {here} here; write the name it has on the host");
+        let message = format!(
+            "interface {name} is imported as {here}; replace that with the interface's name on the host"
+        );
         add(interface.line, Weight::Hint, message);
         if let Some((line, vrf)) = &interface.vrf {
             let message = format!(
-                "interface {name} is in VRF {vrf}: members know one routing table only, VRF-aware GET VPN is not offered"
+                "interface {name} is in VRF {vrf}: members use a single routing table; VRF-aware GET VPN is not supported"
             );
             add(*line, Weight::Lost, message);
         }
         if let Some(line) = interface.tunnel_protection {
             let message = format!(
-                "interface {name} is protected as a tunnel already; GET VPN over DMVPN is not offered"
+                "interface {name} already has tunnel protection; GET VPN over DMVPN is not supported"
             );
             add(line, Weight::Lost, message);
         }
         if let Some((line, mtu)) = interface.mtu {
             let message = format!(
-                "an MTU of {mtu}: members learn it from the interface, and send packets that fit"
+                "MTU {mtu} is not imported: members read the MTU from the interface and size packets accordingly"
             );
             add(line, Weight::Hint, message);
         }
@@ -226,7 +227,7 @@ fn clear_rules(
     };
     let Some(list) = device.access_lists.get(name) else {
         let message = format!(
-            "there is no access list `{name}` in this configuration; the result encrypts what it leaves unencrypted"
+            "there is no access list `{name}` in this configuration; traffic that it exempts is encrypted after the import"
         );
         notes.add(device.source, *line, Weight::Lost, message);
         return Vec::new();
@@ -234,8 +235,9 @@ fn clear_rules(
     let rules = rule::expand(device, list, Role::Member, notes);
     let mut flows = rules::clear_flows(rules, fail_close, device.source, notes);
     if let Some(beyond) = flows.get(MOST_FLOWS) {
-        let message =
-            format!("a list has at most {MOST_FLOWS} flows; from here on they are left out");
+        let message = format!(
+            "a list can have at most {MOST_FLOWS} flows; flows from this line on are omitted"
+        );
         notes.add(device.source, beyond.line, Weight::Lost, message);
         flows.truncate(MOST_FLOWS);
     }
@@ -271,7 +273,7 @@ fn failure(
         Some(fail_close) if fail_close.active => {
             let allow = flows(device, fail_close.list.as_ref(), true, notes);
             if allow.is_none() {
-                let message = "without keys nothing goes unencrypted but registration itself; see to it that the host can still be reached";
+                let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
                 notes.add(device.source, fail_close.line, Weight::Hint, message);
             }
             // Without keys, IOS applies only the fail-close ACL and ignores the local ACL, so
@@ -284,13 +286,13 @@ fn failure(
             ("FailClosed", node)
         }
         _ if beside_routers => {
-            let message = "no fail-close: the router gets one, or it would send unencrypted while it changes key servers; a gateway in its place drops everything but `bypass` while it has no keys";
+            let message = "no fail-close: it is enabled on the router, which would otherwise send plaintext while it switches key servers; a gateway that replaces the router drops everything but `bypass` while it has no keys";
             notes.add(device.source, map.line, Weight::Changed, message);
             ("FailClosed", None)
         }
         other => {
             let line = other.map_or(map.line, |fail_close| fail_close.line);
-            let message = "no fail-close: before the first registration traffic goes unencrypted, as on IOS; `failureMode: FailClosed` holds it back";
+            let message = "no fail-close: traffic is sent unencrypted until the first registration, as on IOS; `failureMode: FailClosed` blocks it";
             notes.add(device.source, line, Weight::Hint, message);
             ("FailOpen", None)
         }
@@ -311,7 +313,7 @@ fn key_server_order(
             Some(ordinal) if !order.contains(&ordinal) => order.push(ordinal),
             Some(_) => {}
             None => {
-                let message = format!("{address} is no key server of group `{}`", plan.name);
+                let message = format!("{address} is not a key server of group `{}`", plan.name);
                 notes.add(device.source, *line, Weight::Lost, message);
             }
         }

@@ -81,7 +81,7 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
             match plans.iter_mut().find(|plan| plan.identity == identity) {
                 Some(plan) => {
                     let message = format!(
-                        "group `{}`: another key server of `{}`, whose policy is taken from the first one",
+                        "group `{}`: another key server of `{}`; the policy is taken from the first key server",
                         group.name, plan.name
                     );
                     notes.add(device.source, group.line, Weight::Hint, message);
@@ -129,7 +129,12 @@ pub(super) fn judged(import: &Import) -> Vec<Note> {
         // A missing group is not an error, because its key server configuration may be imported
         // separately.
         .filter(|rejection| rejection.reason != Reason::GroupNotFound)
-        .map(|rejection| note(Weight::Lost, format!("the operator refuses {rejection}")))
+        .map(|rejection| {
+            note(
+                Weight::Lost,
+                format!("the operator would reject {rejection}"),
+            )
+        })
         .collect();
     for judged in &judgement.groups {
         let Ok(validated) = &judged.outcome else {

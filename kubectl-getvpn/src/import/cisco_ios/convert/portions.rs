@@ -102,7 +102,7 @@ fn few_packets(all: &[Rule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {
         let text = format!(
-            "some packets of `{}`, as an object needs a rule that permits",
+            "a subset of `{}`, because each SecurityAssociation needs a permit rule",
             permit.text
         );
         hosts(permit.source)

@@ -28,7 +28,7 @@ pub(super) fn node(
     let mut member = of_members.map_or(DEFAULT_MEMBER, |(_, seconds)| seconds);
     if several && member > key_server {
         let message = format!(
-            "members keep the association of a registration {key_server} s, not longer than the key servers"
+            "the members' registration SA lifetime is reduced to {key_server} s, because it must not exceed the key servers' lifetime"
         );
         notes.add(device.source, line, Weight::Changed, message);
         member = key_server;
@@ -54,7 +54,7 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
             other => {
                 let group = other.unwrap_or(1);
                 let message = format!(
-                    "Diffie-Hellman group {group} is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384"
+                    "Diffie-Hellman group {group} is not supported; registration uses X25519 with ML-KEM-768, X25519 or P-384"
                 );
                 notes.add(device.source, policy.line, Weight::Changed, message);
                 continue;

@@ -36,19 +36,19 @@ impl Addresses {
         let count = self.key_servers.len();
         if !(1..=MOST_KEY_SERVERS).contains(&count) {
             return Err(format!(
-                "`--key-server` names {count} key servers; name 1 to {MOST_KEY_SERVERS}"
+                "`--key-server` lists {count} key servers; specify 1 to {MOST_KEY_SERVERS}"
             ));
         }
         let mut seen = std::collections::BTreeSet::new();
         for address in self.key_servers.iter().chain(&self.routers) {
             if address.is_unspecified() || address.is_multicast() || address.is_broadcast() {
                 return Err(format!(
-                    "{address} is not the address of one host; name each key server and router by its own"
+                    "{address} is not a unicast address; specify the host address of each key server and router"
                 ));
             }
             if !seen.insert(address) {
                 return Err(format!(
-                    "{address} is named twice; each key server and router has an address of its own"
+                    "{address} is specified twice; each key server and router needs its own address"
                 ));
             }
         }
@@ -78,7 +78,7 @@ pub(in crate::import::cisco_ios) fn objects(
 ) -> (Vec<Node>, Vec<Router>) {
     let mut plans = super::plans(devices, notes);
     if plans.is_empty() {
-        let message = "no key server is among the configurations; add one that has `crypto gdoi group` with `identity` and `server local`";
+        let message = "the input contains no key server configuration; add one that has `crypto gdoi group` with `identity` and `server local`";
         notes.refuse(0, 0, message);
         return Default::default();
     }
@@ -124,7 +124,7 @@ fn keep_apart(plan: &Plan<'_>, addresses: &Addresses, notes: &mut Notes) {
     for address in &addresses.key_servers {
         if plan.addresses.contains(&Some(IpAddr::V4(*address))) {
             let message = format!(
-                "{address} is an old key server, which must keep running for the way back; give the new key servers other addresses"
+                "{address} is an old key server, which must keep running to allow a rollback; give the new key servers other addresses"
             );
             notes.refuse(device.source, server.line, message);
         }

@@ -47,7 +47,7 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
         }
         if !all.iter().any(|other| other.is_mirror_of(&rule)) {
             let message = format!(
-                "`{}`: the list has no entry for the way back, so the way back is not in the result either; remove `mirror: Disabled` to add it",
+                "`{}`: the access list has no entry for the reverse direction, so the imported rule is one-way; remove `mirror: Disabled` to cover both directions",
                 rule.text
             );
             notes.add(source, rule.line, Weight::Hint, message);
@@ -73,12 +73,12 @@ pub(super) fn clear_flows(
             let (weight, why) = if fail_close {
                 (
                     Weight::Hint,
-                    "not needed: without keys everything is held back that no flow lets through",
+                    "not needed: a member without keys blocks all traffic that no flow allows",
                 )
             } else {
                 (
                     Weight::Lost,
-                    "IOS drops what a member's own list permits; here the group's rules decide about it",
+                    "IOS drops traffic that a member's local access list permits; getvpn applies the group's rules instead",
                 )
             };
             notes.add(source, rule.line, weight, format!("`{text}`: {why}"));
@@ -94,7 +94,7 @@ pub(super) fn clear_flows(
             }
             Some(earlier) => {
                 let message = format!(
-                    "`{text}`: `{}` in front of it holds part of it back, which flows cannot say; the entry is left out, so that nothing more goes unencrypted",
+                    "`{text}`: the earlier entry `{}` blocks part of this traffic, which flows cannot express; the entry is omitted so that no additional traffic is unencrypted",
                     earlier.text
                 );
                 notes.add(source, rule.line, Weight::Lost, message);

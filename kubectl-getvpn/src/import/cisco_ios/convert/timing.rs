@@ -7,11 +7,11 @@ use crate::import::cisco_ios::note::{Notes, Weight};
 /// A setting's description for notes, and its minimum and maximum values.
 type Limits = (&'static str, i64, i64);
 
-const TRAFFIC_SECONDS: Limits = ("a lifetime", 120, 86_400);
-const KEK_SECONDS: Limits = ("a lifetime of the key encryption key", 300, 86_400);
-const KILOBYTES: Limits = ("a volume", 2_560, 4_294_967_295);
-const PERIOD_SECONDS: Limits = ("a period of repetitions", 10, 60);
-const ATTEMPTS: Limits = ("a number of repetitions", 0, 10);
+const TRAFFIC_SECONDS: Limits = ("the traffic key lifetime", 120, 86_400);
+const KEK_SECONDS: Limits = ("the KEK lifetime", 300, 86_400);
+const KILOBYTES: Limits = ("the kilobyte lifetime", 2_560, 4_294_967_295);
+const PERIOD_SECONDS: Limits = ("the retransmission interval", 10, 60);
+const ATTEMPTS: Limits = ("the retransmission count", 0, 10);
 const SHORTEST_LEAD: i64 = 10;
 /// Defaults that apply when the corresponding fields are unset.
 const DEFAULT_LEAD: i64 = 120;
@@ -60,7 +60,8 @@ fn limited((line, value): (usize, i64), limits: Limits, source: usize, notes: &m
     let (what, least, most) = limits;
     let within = value.clamp(least, most);
     if within != value {
-        let message = format!("{what} of {value} becomes {within}; {least} to {most} is possible");
+        let message =
+            format!("{what} of {value} becomes {within}; the allowed range is {least} to {most}");
         notes.add(source, line, Weight::Changed, message);
     }
     within
@@ -92,7 +93,9 @@ fn kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Not
         Some(value) => limited((line, value), KILOBYTES, source, notes),
         None => {
             let (.., most) = KILOBYTES;
-            let message = format!("a key always has a volume; {most} kilobytes is the largest");
+            let message = format!(
+                "the kilobyte lifetime cannot be disabled; the maximum of {most} kilobytes is used"
+            );
             notes.add(source, line, Weight::Changed, message);
             most
         }
@@ -121,7 +124,7 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Tim
     let mut kek = limited((kek_line, rekey_seconds), KEK_SECONDS, source, notes);
     if kek < longest {
         let message = format!(
-            "the key encryption key lives {longest} s instead of {kek} s: it may not end before a traffic key"
+            "the KEK lifetime is {longest} s instead of {kek} s: it must not be shorter than any traffic key lifetime"
         );
         notes.add(source, kek_line, Weight::Changed, message);
         kek = longest;
@@ -132,7 +135,7 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Tim
     if SHORTEST_LEAD + attempts * period >= traffic {
         let fitting = ((traffic - SHORTEST_LEAD - 1) / period).max(0);
         let message = format!(
-            "a rekey is repeated {fitting} times instead of {attempts}: repetitions must be over before a traffic key of {traffic} s ends"
+            "a rekey is retransmitted {fitting} times instead of {attempts}: retransmissions must finish within the traffic key lifetime of {traffic} s"
         );
         notes.add(source, retransmit_line, Weight::Changed, message);
         attempts = fitting;

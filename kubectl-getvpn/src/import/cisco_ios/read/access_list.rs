@@ -65,7 +65,7 @@ impl Reader<'_> {
             } else if let Some(nets) = networks(line) {
                 group.items.extend(nets);
             } else {
-                let problem = format!("`{}`: is not understood here", line.text());
+                let problem = format!("`{}`: unrecognised entry", line.text());
                 group.unread.push((line.line, problem));
             }
         }

@@ -4,7 +4,7 @@ use super::Reader;
 use crate::import::cisco_ios::device::{Association, Group, GroupIdentity, Replay, Server};
 use crate::import::cisco_ios::statement::Statement;
 
-const ONLY_GIKEV2: &str = "key servers speak G-IKEv2 (RFC 9838) only";
+const ONLY_GIKEV2: &str = "key servers use G-IKEv2 (RFC 9838) only";
 
 impl Reader<'_> {
     /// Parses a `crypto gdoi group [ipv6] NAME` block.
@@ -55,25 +55,25 @@ impl Reader<'_> {
             }
             ("server", "hostname") => self.lost(
                 line,
-                "members are told addresses of key servers; in a cluster they learn them by themselves",
+                "key servers must be specified by IP address; members in a cluster discover them automatically",
             ),
             ("client", "registration") if line.is(2, "interface") => {
                 group.registration_interface = Some((line.line, line.word(3).to_owned()));
             }
-            ("client", "protocol") => self.hint(line, "members speak G-IKEv2 (RFC 9838) only"),
+            ("client", "protocol") => self.hint(line, "members use G-IKEv2 (RFC 9838) only"),
             ("client", "rekey" | "transform-sets") => self.hint(
                 line,
-                "a member takes every algorithm there is; all of them encrypt and authenticate",
+                "members accept all supported algorithms, all of which provide authenticated encryption",
             ),
             ("client", "recovery-check") => self.hint(
                 line,
-                "members register again by themselves when they meet an SPI they do not know, at most once a minute",
+                "members re-register automatically when they receive an unknown SPI, at most once a minute",
             ),
             ("client", "bypass-policy") => self.hint(
                 line,
-                "registration and rekeys of the member itself always go unencrypted",
+                "the member's own registration and rekey traffic always bypasses the group policy",
             ),
-            ("client", _) => self.lost(line, "there is no such setting of a member"),
+            ("client", _) => self.lost(line, "getvpn members have no equivalent setting"),
             ("passive", _) => group.passive = true,
             ("no", "passive") => group.passive = false,
             ("no", _) => {}
@@ -106,14 +106,14 @@ impl Reader<'_> {
                 ("redundancy", _) => self.redundancy(&mut server, line),
                 ("registration", "interface") => self.lost(
                     line,
-                    "key servers answer registrations on every interface",
+                    "key servers accept registrations on every interface",
                 ),
                 ("registration", _) => {
                     self.lost(line, "revocation lists are not fetched in this version")
                 }
                 ("identifier", _) => self.hint(
                     line,
-                    "sender identifiers are given out by the key servers together; their length is `traffic.senderIDBits`",
+                    "Sender-IDs are allocated jointly by the key servers; their length is set by `traffic.senderIDBits`",
                 ),
                 ("gikev2" | "gdoi", _) if self.for_routers => self.hint(
                     line,
@@ -126,7 +126,7 @@ impl Reader<'_> {
                 ("gikev2" | "gdoi", _) => self.hint(line, ONLY_GIKEV2),
                 ("pfs", _) => self.hint(
                     line,
-                    "an eviction always replaces the keys so that the member cannot read on",
+                    "an eviction always replaces the keys so that the evicted member cannot decrypt later traffic",
                 ),
                 ("no", _) => {}
                 _ => self.not_understood(line),
@@ -151,7 +151,7 @@ impl Reader<'_> {
                 // IOS defaults to 2 retransmissions.
                 server.retransmit = Some((line.line, period, number.unwrap_or(2)));
                 if line.find("periodic").is_some() {
-                    let why = "a rekey is not repeated for ever; silent members are asked and in the end removed";
+                    let why = "rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed";
                     self.changed(line, why);
                 }
             }
@@ -162,12 +162,15 @@ impl Reader<'_> {
             }
             "algorithm" => self.changed(line, "rekeys are always encrypted with AES-256-GCM"),
             "sig-hash" if line.is(3, "sha256") => {}
-            "sig-hash" => self.changed(line, "rekeys are signed over SHA-256 (or by Ed25519)"),
+            "sig-hash" => self.changed(line, "rekeys are signed using SHA-256 (or Ed25519)"),
             "acknowledgement" if self.for_routers => {
                 server.standard_acknowledgements = line.is(2, "interoperable");
             }
             "acknowledgement" => {
-                self.hint(line, "unicast rekeys are acknowledged as RFC 9838 says");
+                self.hint(
+                    line,
+                    "unicast rekeys are acknowledged as specified in RFC 9838",
+                );
             }
             _ => self.not_understood(line),
         }
@@ -189,7 +192,7 @@ impl Reader<'_> {
             } else if line.is(0, "protocol") {
                 self.hint(
                     line,
-                    "key servers agree by Raft, whose timers need no setting",
+                    "key servers use Raft, whose timers need no configuration",
                 );
             } else if !line.is(0, "no") {
                 self.not_understood(line);
@@ -213,7 +216,10 @@ impl Reader<'_> {
                 association.replay = Some(Replay::Disabled);
             } else if line.starts(&["replay", "counter"]) {
                 association.replay = Some(Replay::Counter);
-                self.hint(line, "the window of counters has a fixed size");
+                self.hint(
+                    line,
+                    "the counter-based anti-replay window has a fixed size",
+                );
             } else if line.starts(&["replay", "time", "window-size"]) {
                 let (at, unit) = if line.is(3, "msec") {
                     (4, 1)
@@ -227,7 +233,7 @@ impl Reader<'_> {
             } else if line.is(0, "no") {
                 // Disabled features need no conversion.
             } else if line.is(0, "tag") {
-                self.lost(line, "security group tags are not carried");
+                self.lost(line, "security group tags are not supported");
             } else {
                 self.not_understood(line);
             }

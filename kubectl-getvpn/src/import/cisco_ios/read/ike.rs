@@ -36,11 +36,11 @@ impl Reader<'_> {
             "keepalive" => self.keepalive(statement),
             "profile" => self.lost(
                 statement,
-                "there are no profiles; everything about registration is in the GetVpnGroup",
+                "ISAKMP profiles are not supported; all registration settings are in the GetVpnGroup",
             ),
             "invalid-spi-recovery" => self.hint(
                 statement,
-                "not needed: members register again by themselves when they meet an SPI they do not know",
+                "not needed: members re-register automatically when they receive an unknown SPI",
             ),
             // Ignore other commands, such as `enable`, `nat`, `aggressive-mode` and
             // `fragmentation`.
@@ -66,7 +66,7 @@ impl Reader<'_> {
                     "rsa-sig" | "ecdsa-sig" => policy.pre_shared = Some(false),
                     _ => self.lost(
                         line,
-                        "members prove themselves by certificate or by pre-shared key",
+                        "members can authenticate only by certificate or by pre-shared key",
                     ),
                 },
                 "group" => policy.group = line.parse(1),

@@ -19,7 +19,7 @@ impl Reader<'_> {
             if line.starts(&["mode", "transport"]) {
                 self.hint(
                     line,
-                    "packets keep their addresses in a header of their own, as in tunnel mode of a group",
+                    "packets always use tunnel mode with IP header preservation",
                 );
             } else if !line.is(0, "mode") && !line.is(0, "no") {
                 self.not_understood(line);
@@ -37,7 +37,7 @@ impl Reader<'_> {
             if line.starts(&["set", "transform-set"]) {
                 profile.transform_set = Some(line.word(2).to_owned());
                 if line.words.len() > 3 {
-                    self.changed(line, "only the first transform set is taken");
+                    self.changed(line, "only the first transform set is imported");
                 }
             } else if line.starts(&["set", "security-association", "lifetime"]) {
                 if lifetime(line, 3, &mut profile.lifetimes).is_none() {
@@ -46,7 +46,7 @@ impl Reader<'_> {
             } else if line.starts(&["set", "security-association", "replay"]) {
                 self.hint(
                     line,
-                    "protection against replays is taken from `sa ipsec` of the group",
+                    "anti-replay settings are taken from the group's `sa ipsec`",
                 );
             } else if line.starts(&["set", "pfs"]) {
                 self.hint(line, "group keys are never negotiated between members");

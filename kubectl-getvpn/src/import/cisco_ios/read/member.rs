@@ -25,7 +25,7 @@ impl Reader<'_> {
         } else if statement.parse::<u32>(at + 1).is_some() {
             self.lost(
                 statement,
-                "an entry for tunnels between two routers; only group members are imported",
+                "this entry is for a point-to-point tunnel; only group members are imported",
             );
         }
     }

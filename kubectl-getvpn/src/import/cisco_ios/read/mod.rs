@@ -40,7 +40,7 @@ impl Reader<'_> {
     }
 
     fn not_understood(&mut self, statement: &Statement) {
-        self.lost(statement, "is not understood here");
+        self.lost(statement, "unrecognised command");
     }
 }
 
@@ -90,7 +90,7 @@ impl Reader<'_> {
             ("interface", _, _) => self.interface(statement),
             _ => self.lost(
                 statement,
-                "stands outside of the mode that knows it, where IOS refuses it",
+                "the command is outside its configuration mode, so IOS would reject it",
             ),
         }
     }

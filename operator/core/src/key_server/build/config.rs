@@ -46,7 +46,8 @@ pub(super) fn config_map(inputs: &Inputs) -> ConfigMap {
 pub fn text(inputs: &Inputs) -> String {
     // Converting to JSON first sorts the fields by name, which matches the files of key servers
     // that are already deployed.
-    let document = serde_json::to_value(document(inputs)).expect("the file has no odd keys");
+    let document =
+        serde_json::to_value(document(inputs)).expect("the configuration has only string keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")
 }
 

@@ -70,5 +70,7 @@ pub fn objects(inputs: &Inputs) -> Objects {
 /// API.
 fn word(choice: impl Serialize) -> String {
     let word = serde_json::json!(choice);
-    word.as_str().expect("a choice is a word").to_owned()
+    word.as_str()
+        .expect("a unit variant serializes to a string")
+        .to_owned()
 }

@@ -26,13 +26,13 @@ pub(super) fn key_servers_available(facts: &Facts<'_>) -> Finding {
     let voters = cooperation.voters().count();
     let reachable = cooperation.reachable_voters(None);
     let figures = format!(
-        "{reachable} of {voters} voting key servers answer; {} is primary",
+        "{reachable} of {voters} voting key servers are reachable; {} is primary",
         cooperation.primary_name
     );
     let cut_off = host.observed.cut_off(&cooperation);
     if !cut_off.is_empty() {
         let message = format!(
-            "{figures}; {} without a quorum: no key is made there, and {}",
+            "{figures}; {} without a quorum: no new keys are generated there, and {}",
             cut_off.join(", "),
             newcomers(facts)
         );
@@ -40,7 +40,7 @@ pub(super) fn key_servers_available(facts: &Facts<'_>) -> Finding {
     }
     // A single voter is a deliberate configuration, so it is not reported as a risk.
     if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
-        let message = format!("{figures}; the loss of another one stops rekeys");
+        let message = format!("{figures}; losing one more key server stops rekeys");
         return say(Holds::True, "QuorumAtRisk", message);
     }
     say(Holds::True, "QuorumHealthy", figures)
@@ -61,12 +61,12 @@ fn without_primary(facts: &Facts<'_>, host: &Host<'_>) -> Finding {
     };
     let formed = facts.previous.is_some_and(was_formed);
     if formed && !host.asked {
-        let message = "the key servers could not be asked";
+        let message = "the key servers could not be queried";
         return say(Holds::Unknown, "NotAsked", message);
     }
     if formed || host.observed.any_formed() {
         let message = format!(
-            "no key server is primary{trouble}; no key is made, members go on with those they hold, and {}",
+            "no key server is primary{trouble}; no new keys are generated, members keep using their current keys, and {}",
             newcomers(facts)
         );
         return say(Holds::False, "QuorumLost", message);
@@ -78,7 +78,7 @@ fn without_primary(facts: &Facts<'_>, host: &Host<'_>) -> Finding {
 /// Describes how a key server without a quorum treats new registrations.
 fn newcomers(facts: &Facts<'_>) -> &'static str {
     match facts.group.spec.registration.without_quorum {
-        WithoutQuorum::Register => "new ones get the same until those end",
-        WithoutQuorum::Refuse => "new ones cannot register",
+        WithoutQuorum::Register => "new members get the current keys until they expire",
+        WithoutQuorum::Refuse => "new members cannot register",
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn all(facts: &Facts<'_>) -> Vec<Finding> {
         ],
     };
     let stalled = stalled(facts);
-    let message = "the annotation `getvpn.dev/reconcile: paused` is set; keys go on changing, nothing else does";
+    let message = "the annotation `getvpn.dev/reconcile: paused` is set; rekeys continue, but the operator makes no changes";
     let paused = Finding::new(PAUSED, true, "ReconcileAnnotation", message);
     let mut findings = vec![ready(facts, &parts, stalled.as_ref())];
     findings.extend(parts);
@@ -67,7 +67,7 @@ fn ready(facts: &Facts<'_>, parts: &[Finding], stalled: Option<&Finding>) -> Fin
         return Finding::new(READY, Holds::Unknown, open.reason, &open.message);
     }
     if facts.policy_in_force == Some(false) {
-        let message = "the key servers do not hold the group's policy yet";
+        let message = "the key servers have not applied the group's policy yet";
         return Finding::new(READY, false, PROVISIONING, message);
     }
     if let Some(host) = &facts.host
@@ -80,8 +80,9 @@ fn ready(facts: &Facts<'_>, parts: &[Finding], stalled: Option<&Finding>) -> Fin
     // A group that has no members yet still counts as ready.
     let missing = facts.members.missing;
     if missing > 0 && missing == facts.members.expected {
-        let message =
-            format!("none of {missing} members is registered; `kubectl getvpn diagnose` says why");
+        let message = format!(
+            "none of {missing} members is registered; `kubectl getvpn diagnose` shows the cause"
+        );
         return Finding::new(READY, false, NO_MEMBER_REGISTERED, message);
     }
     if facts.host.is_none() && facts.group.spec.external_key_servers.is_some() {
@@ -99,7 +100,10 @@ fn policy_accepted(facts: &Facts<'_>) -> Finding {
         return Finding::new(POLICY_ACCEPTED, false, "PolicyRejected", message.clone());
     }
     if let Some(first) = facts.rejections.first() {
-        let message = format!("served without: {}", words(facts.rejections));
+        let message = format!(
+            "the policy omits rejected objects: {}",
+            words(facts.rejections)
+        );
         return Finding::new(POLICY_ACCEPTED, false, reason(first), message);
     }
     let warnings = facts.warnings.iter();
@@ -153,7 +157,7 @@ fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
     let pods = facts.members.left_behind.iter();
     let pods = first_few(pods.map(|pod| format!("`{pod}`")))?;
     let message = format!(
-        "no GroupMember chooses {pods} any more, and they are still members, with every new key: create one that does, under any name, or restart them (`kubectl rollout restart`), after which they send unencrypted"
+        "no GroupMember selects {pods} any more, but the pods are still members and receive every new key: create a GroupMember with any name that selects them, or restart them (`kubectl rollout restart`), after which they send unencrypted"
     );
     let finding = Finding::new(PODS_LEFT_BEHIND, true, "GroupMemberGone", message);
     Some(finding)
@@ -162,7 +166,7 @@ fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
 fn security_reduced(facts: &Facts<'_>) -> Option<Finding> {
     let external = facts.group.spec.external_key_servers.as_ref();
     if external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi) {
-        let message = "the key servers speak GDOI: members do not detect replayed packets, and registration has no protection against quantum computers";
+        let message = "the key servers use GDOI: members do not detect replayed packets, and registration has no protection against quantum computers";
         let finding = Finding::new(SECURITY_REDUCED, true, "GDOIKeyServers", message);
         return Some(finding);
     }
@@ -198,16 +202,22 @@ fn reconciling(facts: &Facts<'_>, stalled: bool) -> Option<Finding> {
         // Only the StatefulSet's Events show why a pod is not created, for example a quota, an
         // admission policy or a missing PriorityClass.
         (Some(Step::Wait(waiting @ Waiting::Pod(_))), _) => format!(
-            "waiting for {waiting}; if that lasts, the Events at the end of `kubectl describe statefulset {}` say why",
+            "{waiting}; if this persists, see the Events at the end of `kubectl describe statefulset {}`",
             names::key_servers(host.group)
         ),
-        (Some(Step::Wait(waiting)), _) => format!("waiting for {waiting}"),
-        (Some(Step::HandOver(ordinal)), _) => format!("key server {ordinal} hands leadership on"),
-        (Some(Step::Remove(ordinal)), _) => format!("key server {ordinal} leaves the cooperation"),
-        (Some(Step::Replace { ordinal, .. }), _) => format!("key server {ordinal} is replaced"),
-        (Some(Step::Rest) | None, Some(claim)) => format!("volume `{claim}` is growing"),
+        (Some(Step::Wait(waiting)), _) => format!("{waiting}"),
+        (Some(Step::HandOver(ordinal)), _) => {
+            format!("key server {ordinal} is transferring leadership")
+        }
+        (Some(Step::Remove(ordinal)), _) => {
+            format!("key server {ordinal} is leaving the Raft cluster")
+        }
+        (Some(Step::Replace { ordinal, .. }), _) => {
+            format!("key server {ordinal} is being replaced")
+        }
+        (Some(Step::Rest) | None, Some(claim)) => format!("volume `{claim}` is being expanded"),
         _ if facts.policy.is_some() && facts.policy_in_force == Some(false) => {
-            "the policy is on its way to the key servers".to_owned()
+            "sending the policy to the key servers".to_owned()
         }
         _ => return None,
     })

@@ -30,7 +30,10 @@ pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
     if let Some(key) = view.and_then(|view| view.signing_key.as_ref()) {
         let mut message = format!("{}, {}", key.algorithm, key.fingerprint);
         if let Some(next) = view.and_then(|view| view.next_signing_key.as_ref()) {
-            message += &format!("; {} follows when every member knows it", next.fingerprint);
+            message += &format!(
+                "; {} becomes active once every member has received it",
+                next.fingerprint
+            );
         }
         return Finding::new(SIGNING_KEY_READY, true, "Synchronized", message);
     }
@@ -39,7 +42,7 @@ pub(super) fn signing_key_ready(facts: &Facts<'_>) -> Finding {
     if let Some(key) = previous.and_then(|previous| previous.signing_key.as_ref()) {
         return Finding::new(SIGNING_KEY_READY, true, "Synchronized", &key.fingerprint);
     }
-    let message = "the key servers make it with the first policy";
+    let message = "the key servers generate the signing key when they receive the first policy";
     Finding::new(SIGNING_KEY_READY, Holds::Unknown, "Generating", message)
 }
 
@@ -57,32 +60,31 @@ pub(super) fn keys_current(facts: &Facts<'_>) -> Finding {
     let say =
         |holds: Holds, reason, message: &str| Finding::new(KEYS_CURRENT, holds, reason, message);
     let Some(view) = facts.key_server_view() else {
-        let message = "no primary key server could be asked";
+        let message = "no primary key server could be queried";
         return say(Holds::Unknown, PROVISIONING, message);
     };
     if view.keys_left_ms == Some(0) {
-        let message = "the last traffic key has ended, and members drop what it protected; the log of the primary key server says why there is no new one";
+        let message = "the last traffic key has expired, so members drop protected traffic; see the primary key server's log for the cause";
         return say(Holds::False, "RekeyOverdue", message);
     }
     if view.rekey_overdue_ms > OVERDUE_MS {
-        let message = "the next rekey should have come; the log of the primary key server says why it did not";
+        let message = "the next rekey is overdue; see the primary key server's log for the cause";
         return say(Holds::False, "RekeyOverdue", message);
     }
     let used = view.sender_ids_used.saturating_mul(10);
     let capacity = view.sender_ids_capacity;
     if capacity > 0 && used >= capacity.saturating_mul(SENDER_SPACE_LOW_TENTHS) {
-        let message =
-            "nine tenths of the Sender-IDs are used; a new epoch begins when they are all used";
+        let message = "90% of the Sender-IDs are used; a new epoch begins when they are all used";
         return say(Holds::True, "SenderSpaceLow", message);
     }
     match &view.last_rekey {
         Some(last) if !last.complete => {
-            say(Holds::True, "RekeyInProgress", "a rekey is on its way")
+            say(Holds::True, "RekeyInProgress", "a rekey is in progress")
         }
         Some(last) if last.acknowledged.is_some_and(|some| some < last.addressed) => {
-            let message = "not every member acknowledged the last rekey; those that did not register again in time";
+            let message = "not every member acknowledged the last rekey; members that missed it will re-register before their keys expire";
             say(Holds::True, "AcknowledgementsMissing", message)
         }
-        _ => say(Holds::True, "Current", "keys change as planned"),
+        _ => say(Holds::True, "Current", "rekeys are on schedule"),
     }
 }

@@ -16,7 +16,7 @@ fn policy(name: &str) -> Value {
         .find(|document| {
             document["kind"] == "ValidatingAdmissionPolicy" && document["metadata"]["name"] == name
         })
-        .expect("the policy is there")
+        .expect("the policy exists")
 }
 
 /// Evaluates one CEL expression. The library's evaluator for whole policies cannot be used, because
@@ -45,7 +45,7 @@ fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<
     };
     let is_true = |value: cel::Value| match value {
         cel::Value::Bool(holds) => holds,
-        other => panic!("no truth value: {other:?}"),
+        other => panic!("not a boolean: {other:?}"),
     };
     let concerns = |entry: &Value| is_true(evaluate(&entry["expression"], &given));
     if !list("matchConditions").iter().all(concerns) {
@@ -66,7 +66,7 @@ fn verdict(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<
         Some(message) => message.to_owned(),
         None => match evaluate(&entry["messageExpression"], &given) {
             cel::Value::String(message) => message.to_string(),
-            other => panic!("no text: {other:?}"),
+            other => panic!("not a string: {other:?}"),
         },
     };
     Some(failed.map(message).collect())
@@ -94,7 +94,7 @@ fn a_pod_that_names_its_group_members_is_refused_without_a_sidecar_unless_the_we
     let policy = policy("getvpn-intact-sidecar");
     let mut named = phone();
     named["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": " files" });
-    let messages = verdict(&policy, &named, None).expect("concerned");
+    let messages = verdict(&policy, &named, None).expect("the policy matches");
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(messages[0].contains("has no sidecar"), "{messages:?}");
     let whole = patched(&named, &operations(judge(&named, &template())));
@@ -142,7 +142,7 @@ fn each_damage_is_refused_with_its_own_message_as_the_webhook_does() {
         let mut pod = injected();
         let container = pod.pointer(sidecar).cloned().expect("a sidecar");
         if place.starts_with('/') {
-            let at = pod.pointer_mut(place).expect("a place");
+            let at = pod.pointer_mut(place).expect("the path exists");
             *at = value;
             if let Some(list) = at.as_array_mut() {
                 for entry in list.iter_mut().filter(|entry| **entry == json!("sidecar")) {
@@ -153,10 +153,13 @@ fn each_damage_is_refused_with_its_own_message_as_the_webhook_does() {
             let container = pod.pointer_mut(sidecar).expect("a sidecar");
             container.as_object_mut().expect("a map").remove(place);
         }
-        let messages = verdict(&policy, &pod, None).expect("it says it has a sidecar");
+        let messages = verdict(&policy, &pod, None).expect("the pod is annotated as injected");
         assert_eq!(messages.len(), 1, "{word}: {messages:?}");
         assert!(messages[0].contains(word), "{word}: {messages:?}");
-        assert!(defect(&pod).is_some(), "{word}: the webhook sees it too");
+        assert!(
+            defect(&pod).is_some(),
+            "{word}: the webhook also detects the defect"
+        );
     }
 }
 
@@ -172,7 +175,7 @@ fn a_chosen_pod_without_a_sidecar_is_refused_even_when_no_webhook_was_asked() {
         member.expect("a member")
     };
     let phones = by_name("phones");
-    let messages = verdict(&policy, &phone(), Some(phones)).expect("concerned");
+    let messages = verdict(&policy, &phone(), Some(phones)).expect("the policy matches");
     assert_eq!(messages.len(), 1);
     assert!(messages[0].contains("GroupMember `phones`"), "{messages:?}");
     assert_eq!(verdict(&policy, &injected(), Some(phones)), None);
@@ -229,12 +232,14 @@ fn a_pod_with_a_member_on_its_node_passes_if_it_can_run_on_no_other_and_keeps_it
     let mut anywhere = pod.clone();
     anywhere["spec"]["nodeSelector"] = json!({});
     assert_eq!(
-        verdict(&intact, &anywhere, None).expect("concerned").len(),
+        verdict(&intact, &anywhere, None)
+            .expect("the policy matches")
+            .len(),
         1
     );
     assert_eq!(
         verdict(&chosen, &anywhere, member)
-            .expect("concerned")
+            .expect("the policy matches")
             .len(),
         1
     );
@@ -249,5 +254,5 @@ fn a_pod_with_a_member_on_its_node_passes_if_it_can_run_on_no_other_and_keeps_it
     without["metadata"]["annotations"] = json!({});
     assert!(!may(&without));
     without["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
-    assert!(may(&without), "it has opted out");
+    assert!(may(&without), "the pod has opted out");
 }

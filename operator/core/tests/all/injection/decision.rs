@@ -11,7 +11,7 @@ use super::{catalog, judge, judge_among, objects, on_node, operations, patched, 
 fn refusal(pod: &Value) -> (Reason, String) {
     match judge(pod, &template()) {
         Decision::Refuse(notice) => (notice.reason, notice.message),
-        other => panic!("not refused: {other:?}"),
+        other => panic!("not rejected: {other:?}"),
     }
 }
 
@@ -46,7 +46,7 @@ fn a_pod_that_opts_out_and_a_key_server_are_left_alone() {
 #[test]
 fn an_annotation_that_names_nobody_is_refused_with_the_name() {
     let Decision::Refuse(notice) = judge(&named("files, phnoes"), &template()) else {
-        panic!("not refused")
+        panic!("not rejected")
     };
     assert_eq!(notice.reason, Reason::UnknownGroupMember);
     assert!(notice.message.contains("`phnoes`"), "{}", notice.message);
@@ -56,7 +56,7 @@ fn an_annotation_that_names_nobody_is_refused_with_the_name() {
 #[test]
 fn what_cannot_be_a_name_is_not_repeated_to_others() {
     let Decision::Refuse(notice) = judge(&named("files,call 555 now"), &template()) else {
-        panic!("not refused")
+        panic!("not rejected")
     };
     assert!(notice.message.contains("`?`"), "{}", notice.message);
 }
@@ -193,12 +193,12 @@ fn no_pod_takes_part_by_the_group_member_of_a_gateway() {
     }] }))
     .expect("a status");
     let Decision::Refuse(notice) = judge_among(&named("again"), &template(), &objects) else {
-        panic!("not refused")
+        panic!("not rejected")
     };
     assert!(
         notice
             .message
-            .contains("`again`, which is that of a gateway"),
+            .contains("`again`, which belongs to a gateway"),
         "{}",
         notice.message
     );
@@ -234,7 +234,7 @@ fn what_is_no_pod_is_refused_and_never_half_done() {
     ] {
         let mut pod = phone();
         pod["metadata"]["annotations"] = json!({});
-        *pod.pointer_mut(place).expect("a place") = value;
+        *pod.pointer_mut(place).expect("the path exists") = value;
         assert_eq!(refusal(&pod).0, Reason::Malformed, "{place}");
     }
     for spec in [
@@ -319,7 +319,7 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
         assert_eq!(container["resources"]["limits"]["example.com/tun"], limit);
         assert!(
             !pod.to_string().contains("hostPath"),
-            "no volume of the node is left"
+            "the pod has no hostPath volume"
         );
     }
 }
@@ -438,7 +438,7 @@ fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there
         ..template()
     };
     let Decision::Refuse(notice) = judge_among(&pod, &none, &objects) else {
-        panic!("no agent would run its member");
+        panic!("the pod must be rejected without node agents");
     };
     assert_eq!(notice.reason, Reason::NoNodeAgent);
 }
@@ -471,7 +471,7 @@ fn a_running_pod_joins_as_a_new_one_would_and_leaves_only_when_it_opts_out() {
     assert_eq!(
         leaving(&typed(&member)),
         None,
-        "that none chooses it is not enough"
+        "an unselected pod must remain a member"
     );
     member["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
     let left = merged(&member, leaving(&typed(&member)));

@@ -48,10 +48,10 @@ fn a_running_pod_joins_further_groups_that_it_can_prove_itself_to() {
 #[test]
 fn a_later_member_that_cannot_work_takes_nothing_from_a_running_pod() {
     for (later, cause) in [
-        ("again", "its group is known"),
-        ("files", "its key is not mounted"),
-        ("twin", "its group has the number of another"),
-        ("lost", "its group does not exist"),
+        ("again", "the pod is already in the group"),
+        ("files", "the pre-shared key is not mounted"),
+        ("twin", "the group ID is already in use"),
+        ("lost", "the group does not exist"),
     ] {
         assert_eq!(after("phones", &[later, "phones"]), ["phones"], "{cause}");
     }

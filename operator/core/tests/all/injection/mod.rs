@@ -86,7 +86,7 @@ pub(crate) fn patched(pod: &Value, operations: &[Addition]) -> Value {
     let operations: json_patch::Patch =
         serde_json::from_value(json!(operations)).expect("a JSON patch");
     let mut pod = pod.clone();
-    json_patch::patch(&mut pod, &operations).expect("every operation has its place");
+    json_patch::patch(&mut pod, &operations).expect("every operation has a valid path");
     pod
 }
 

@@ -15,7 +15,7 @@ use crate::support::{association, group, member};
 fn accepted(document: &Value) -> MemberConfig {
     let config: MemberConfig = serde_json::from_value(document.clone())
         .unwrap_or_else(|error| panic!("{error}: {document}"));
-    config.check().expect("values that make sense");
+    config.check().expect("the configuration is valid");
     config
 }
 
@@ -199,7 +199,7 @@ fn copies_of_multicast_go_to_every_other_pod_of_the_group_where_the_group_says_s
     );
     assert_eq!(of("")["groups"][0].get("multicastReceivers"), None);
     let others = accepted(&copied).groups[0].multicast_receivers.clone();
-    assert_eq!(others.expect("others").len(), 2);
+    assert_eq!(others.expect("multicast receivers are set").len(), 2);
 }
 
 // GET VPN row 19
@@ -225,7 +225,10 @@ fn a_group_that_is_made_again_has_another_origin_and_the_same_document() {
     assert!(first.is_of(&first.revision) && !second.is_of(&first.revision));
     // Older operators derived the revision from the document alone. A member that alternates
     // between old and new operator replicas must not see a change each time.
-    let (document, _) = second.revision.split_once('.').expect("two names");
+    let (document, _) = second
+        .revision
+        .split_once('.')
+        .expect("the revision has two parts");
     assert!(first.is_of(document) && second.is_of(document));
 }
 
@@ -248,7 +251,7 @@ fn a_group_whose_key_servers_lost_all_volumes_has_another_origin() {
     assert_eq!(
         with(0),
         first.origins,
-        "an operator that counts changes nothing"
+        "a loss count of zero does not change the origin"
     );
     let again = with(1);
     assert_ne!(again, first.origins);

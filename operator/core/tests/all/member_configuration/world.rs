@@ -99,7 +99,7 @@ impl World {
     }
 
     pub(crate) fn document(&self) -> Value {
-        self.built().expect("everything is there").configuration
+        self.built().expect("the inputs are complete").configuration
     }
 }
 

@@ -54,6 +54,6 @@ async fn claims_of_an_earlier_group_grow_and_are_then_not_looked_at_again() {
             ..SetView::default()
         });
         let step = volumes(&server(claim), &inputs, &mut state, &mut memory).await;
-        assert_eq!(step.expect("an answer"), *expected, "{set}, {claim}");
+        assert_eq!(step.expect("a storage step"), *expected, "{set}, {claim}");
     }
 }

@@ -41,11 +41,11 @@ fn problem(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
     } else if tek.encapsulation != Encapsulation::Tunnel {
         "transport mode is not supported; choose tunnel mode at the key server"
     } else if tek.address_preservation != AddressPreservation::Both {
-        "the outer header always repeats both addresses; let the key server preserve source and destination"
+        "only full address preservation is supported; configure the key server to preserve source and destination"
     } else if all.iter().filter(|other| other.spi == tek.spi).count() > 1 {
-        "several rules share this key of AES-GCM; the key server must give each its own (RFC 6407 §3.5)"
+        "several rules share this AES-GCM key; the key server must use a separate key for each rule (RFC 6407 §3.5)"
     } else if tek.direction == Direction::Receive && !only_receives(all) {
-        "it is for receiving only and others are not; give all SAs of the group one direction"
+        "this SA is receive-only but other SAs are not; give all SAs of the group the same direction"
     } else {
         return None;
     })

@@ -161,7 +161,7 @@ impl Router<'_> {
         let why = if self.described {
             "Without fail-close the router sends unencrypted until it has registered again."
         } else {
-            "Without fail-close the router sends unencrypted until it has registered again. Skip this if it has one."
+            "Without fail-close the router sends unencrypted until it has registered again. Skip this if fail-close is already configured."
         };
         self.changes.add(why, over, Vec::new());
     }
@@ -181,7 +181,7 @@ impl Router<'_> {
                 "group 14",
             ];
             self.changes.add(
-                "A policy that the new key servers accept.",
+                "Add an ISAKMP policy that the new key servers accept.",
                 in_mode(&policy, settings.map(str::to_owned)),
                 vec![format!("no {policy}")],
             );
@@ -195,13 +195,13 @@ impl Router<'_> {
             .and_then(|it| it.ike.identity.as_ref());
         if let Some(identity) = identity.filter(|it| *it != "address") {
             self.changes.add(
-                "Key servers know a router by its address. This holds for all of its ISAKMP peers.",
+                "Key servers identify a router by its address. This setting applies to all of the router's ISAKMP peers.",
                 vec!["crypto isakmp identity address".to_owned()],
                 vec![format!("crypto isakmp identity {identity}")],
             );
         }
         for table in &found.tables {
-            let why = "The key of this router. Its old keys stay, for the way back.";
+            let why = "Add this router's new pre-shared key. The old keys are kept for rollback.";
             let each = key_servers.iter();
             if let Some(vrf) = table {
                 let keyring = format!("crypto keyring GETVPN-{vrf} vrf {vrf}");
@@ -218,7 +218,7 @@ impl Router<'_> {
         if !self.device.replay_disabled {
             let command = "crypto ipsec security-association replay disable";
             self.changes.add(
-                "There is no time-based anti-replay, and one counter drops packets of several senders. This holds for all IPsec of the router.",
+                "Time-based anti-replay is not available, and a single replay counter drops packets when there are several senders. This setting applies to all IPsec on the router.",
                 vec![command.to_owned()],
                 vec![format!("no {command}")],
             );
@@ -240,15 +240,15 @@ impl Router<'_> {
         let name = self.new_list(&format!("GETVPN-{number}-LOCAL"));
         let list = commands::list(&name, ipv6);
         let why = if self.described {
-            "What stays unencrypted: GDOI cannot tell the router."
+            "List the unencrypted traffic locally, because GDOI cannot distribute deny entries."
         } else {
-            "What stays unencrypted: GDOI cannot tell the router. If its crypto map has a list, put those entries first."
+            "List the unencrypted traffic locally, because GDOI cannot distribute deny entries. If the crypto map already has an access list, put those entries first."
         };
         let back = vec![format!("no {list}")];
         self.changes.add(why, in_mode(&list, lines), back);
         let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
         self.changes.replace(
-            "Use that list.",
+            "Apply the new access list to the crypto map.",
             &map.command,
             &Vec::from_iter(old),
             &[format!("match address {name}")],
@@ -269,9 +269,9 @@ impl Router<'_> {
         let each = key_servers.iter();
         new.extend(each.map(|it| format!("server address ipv4 {it}")));
         let why = if self.described {
-            "The new key servers. They speak GDOI and give the transform, which is AES-GCM (esp-gcm)."
+            "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm)."
         } else {
-            "The new key servers. They speak GDOI and give the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
+            "Switch to the new key servers. They use GDOI and supply the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
         };
         self.changes.replace(why, &joined.group.command, &old, &new);
         self.changes.groups.push(joined.group.name.clone());

@@ -91,7 +91,7 @@ impl Changes {
     ) -> Commands {
         let mut commands = Commands::default();
         commands.line(&format!("! {title}"));
-        commands.line("! These commands were not tried on a router. Read them first, and fill in what is in angle brackets.");
+        commands.line("! These commands were not tested on a router. Review them first, and fill in the placeholders in angle brackets.");
         commands.line("configure terminal");
         for (why, lines) in steps {
             if let Some(why) = why {

@@ -52,7 +52,7 @@ pub(super) fn all<'a>(
         };
         for address in found.addresses.iter().filter(|it| !taken.insert(**it)) {
             let message = format!(
-                "{address} is also the address of another router or of a new key server; key servers tell routers apart by address, so each needs its own"
+                "{address} is also the address of another router or of a new key server; key servers identify routers by address, so each needs its own"
             );
             notes.refuse(device.source, 0, message);
         }
@@ -84,7 +84,7 @@ pub(super) fn all<'a>(
         for peer in &device.ike.peers {
             if !served.is_empty() && !is_key_server(*peer) && taken.insert(*peer) {
                 let message = format!(
-                    "{peer} has a pre-shared key here, so it counts as a router; if it is none, remove its key from the result"
+                    "{peer} has a pre-shared key in this configuration, so it is treated as a router; if it is not a router, remove its key from the output"
                 );
                 notes.add(device.source, 0, Weight::Hint, message);
                 all.push(unknown(Some(*peer), served.clone()));
@@ -122,7 +122,7 @@ fn described<'a>(
         let sources: Vec<&Interface> = sources.collect();
         if sources.is_empty() || sources.iter().any(|it| it.address.is_none()) {
             let message = format!(
-                "group `{}`: the interface that it registers from has no fixed address in this file, and key servers find a key by that address; add its `ip address` to the file",
+                "group `{}`: the registration interface has no fixed address in this file, and key servers look up pre-shared keys by that address; add its `ip address` to the file",
                 group.name
             );
             notes.add(device.source, group.line, Weight::Lost, message);

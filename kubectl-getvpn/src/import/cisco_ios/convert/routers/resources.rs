@@ -49,31 +49,30 @@ fn explain(plan: &Plan<'_>, notes: &mut Notes) {
     let mut add = |line, weight, message: &str| notes.add(device.source, line, weight, message);
     let ike = &device.ike;
     if let Some(line) = ike.pre_shared_keys.first() {
-        let message = "pre-shared keys are not taken over: each router gets a new random one";
+        let message = "pre-shared keys are not imported: each router gets a new random key";
         add(*line, Weight::Changed, message);
     }
     for policy in &ike.policies {
         if policy.pre_shared == Some(false) {
-            let message = "certificates are not taken over: each router gets a pre-shared key";
+            let message = "certificates are not imported: each router gets a pre-shared key";
             add(policy.line, Weight::Lost, message);
         } else if !super::changes::is_enough(policy) {
-            let message =
-                "routers get a policy with AES-256, SHA-256 and group 14 for the new key servers";
+            let message = "routers get an ISAKMP policy with AES-256, SHA-256 and group 14 for the new key servers";
             add(policy.line, Weight::Changed, message);
         }
     }
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
-            "the RSA key `{label}` is not needed: the new key servers create one, and routers learn it when they register; it signs with SHA-256 (`registration.gdoi.signatureHash`)"
+            "the RSA key `{label}` is not needed: the new key servers generate a signing key, whose public key routers receive when they register; rekeys are signed with SHA-256 (`registration.gdoi.signatureHash`)"
         );
         add(*line, Weight::Hint, &message);
     }
     if server.redundancy {
-        let message = "the new key servers cannot cooperate with the old ones, whose protocol is not public; their priorities are in their own configuration";
+        let message = "the new key servers cannot cooperate with the old key servers, because Cisco's COOP protocol is proprietary; set the new key servers' priorities in their own configuration";
         add(server.line, Weight::Lost, message);
     }
     if server.unicast && !server.standard_acknowledgements {
-        let message = "Cisco's own acknowledgements of rekeys are not understood, so none are asked for; set `registration.gdoi.acknowledgements: Required` if all routers send those of RFC 8263";
+        let message = "Cisco's proprietary rekey acknowledgements are not supported, so acknowledgements are disabled; set `registration.gdoi.acknowledgements: Required` if all routers send RFC 8263 acknowledgements";
         add(server.line, Weight::Changed, message);
     }
 }
@@ -103,7 +102,7 @@ fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> O
         .collect();
     let known = IpNet::aggregate(&known);
     let why = if by_name.is_some() {
-        "routers are known by their addresses, not by names or subjects"
+        "routers are identified by address, not by name or subject"
     } else {
         "the access list is missing, permits nothing or is too long"
     };
@@ -115,7 +114,7 @@ fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> O
         return Some(access::by_addresses(&known));
     }
     let message = format!(
-        "{why}; every member with a pre-shared key could join; put `authorization address ipv4 LIST` with 1 to {} prefixes in its place in the file, or import the configurations of its routers too",
+        "{why}; every member with a pre-shared key could join; replace this line with `authorization address ipv4 LIST` (1 to {} prefixes), or also import the configurations of the group's routers",
         access::MOST
     );
     notes.refuse(device.source, *line, message);
@@ -136,19 +135,19 @@ pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes
         let (seconds, kilobytes) = timing::of_association(device, old, notes);
         let mut lost = |message: &str| notes.add(device.source, old.line, Weight::Lost, message);
         if kilobytes.is_some() || device.lifetimes.kilobytes.is_some() {
-            lost("routers are not told a lifetime in kilobytes; it holds for other members only");
+            lost("the kilobyte lifetime is not sent to routers; it applies only to other members");
         }
         let replay = match association::replay(device, old) {
             Replay::Disabled => "Disabled",
             Replay::Counter => {
                 lost(
-                    "routers no longer detect replayed packets: their one counter does not work with several senders; other members keep one for each sender",
+                    "routers no longer detect replayed packets: their single replay counter does not work with several senders; other members keep a counter for each sender",
                 );
                 "Counter"
             }
             Replay::Time(_) => {
                 lost(
-                    "time-based anti-replay is Cisco's own and is not offered to routers, which no longer detect replayed packets; other members keep a counter for each sender",
+                    "time-based anti-replay is Cisco-proprietary and is not supported for routers, which no longer detect replayed packets; other members keep a counter for each sender",
                 );
                 "Counter"
             }

@@ -46,13 +46,13 @@ impl Split {
         let count = split.permits.len();
         if count == 0 {
             let message = format!(
-                "group `{}` encrypts nothing; it needs an `sa ipsec` whose list has an entry that permits",
+                "group `{}` encrypts nothing; it needs an `sa ipsec` whose access list has a permit entry",
                 group.name
             );
             notes.refuse(device.source, server.line, message);
         } else if count > MOST_PERMITS {
             let message = format!(
-                "group `{}` needs {count} security associations, one for each entry that permits; with the {MOST_PERMITS} that are possible some traffic would go unencrypted; summarise prefixes in the file",
+                "group `{}` needs {count} security associations, one per permit entry; the limit is {MOST_PERMITS}, so some traffic would go unencrypted; summarise prefixes in the file",
                 group.name
             );
             notes.refuse(device.source, server.line, message);
@@ -63,7 +63,7 @@ impl Split {
         split.registrations = registrations.filter(|it| split.may_encrypt(it)).collect();
         if !split.registrations.is_empty() {
             let message = format!(
-                "routers leave UDP from port {PORT} to port {PORT} of the new key servers, and back, unencrypted: they need it to get keys, and GDOI protects itself"
+                "routers exempt GDOI traffic with the new key servers (UDP port {PORT} to port {PORT}, both directions) from encryption: it is needed to obtain keys, and GDOI has its own protection"
             );
             notes.add(device.source, server.line, Weight::Changed, message);
         }
@@ -89,19 +89,19 @@ impl Split {
             let (weight, why) = match (before.iter().find(cuts), after.iter().find(cuts)) {
                 (None, _) if self.may_encrypt(deny) => {
                     self.exemptions.push(deny.clone());
-                    let why = "GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members";
+                    let why = "GDOI cannot distribute deny entries; the entry moves into each router's local access list, and into `bypass` of the other members";
                     (Weight::Changed, why.to_owned())
                 }
                 (Some((_, earlier)), Some(_)) => (
                     Weight::Lost,
                     format!(
-                        "a member's own list comes first, where it would leave part of `{}` unencrypted; the entry is left out, and what later entries permit of it is encrypted",
+                        "a member's local access list is evaluated first, so moving this entry there would leave part of `{}` unencrypted; the entry is omitted, and its traffic is encrypted where later entries permit it",
                         earlier.text
                     ),
                 ),
                 _ => (
                     Weight::Hint,
-                    "not needed: no later entry permits any of it".to_owned(),
+                    "not needed: no later entry permits any of this traffic".to_owned(),
                 ),
             };
             notes.add(source, deny.line, weight, format!("`{}`: {why}", deny.text));
@@ -109,7 +109,7 @@ impl Split {
         for deny in &self.exemptions {
             if self.may_encrypt(&deny.mirrored()) {
                 let message = format!(
-                    "`{}`: the list has no entry for the way back; a member compares what arrives with its own list reversed, so it drops these packets from other members, and accepts the way back unencrypted; add that entry to the file, or remove this one",
+                    "`{}`: the access list has no entry for the reverse direction; members match inbound packets against their mirrored local list, so they drop these packets from other members and accept the reverse direction unencrypted; add the reverse entry to the file, or remove this entry",
                     deny.text
                 );
                 notes.add(source, deny.line, Weight::Changed, message);
@@ -126,7 +126,7 @@ fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, R
     for (place, association) in associations {
         if association.lists.is_empty() {
             let message = format!(
-                "`sa ipsec {}` has no `match address`; it encrypts nothing and is left out",
+                "`sa ipsec {}` has no `match address`; it encrypts nothing and is omitted",
                 association.number
             );
             notes.add(device.source, association.line, Weight::Lost, message);
@@ -134,7 +134,7 @@ fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, R
         for (line, name) in &association.lists {
             let Some(list) = device.access_lists.get(name) else {
                 let message = format!(
-                    "there is no access list `{name}` in this configuration, so what it encrypts would go unencrypted; add it to the file"
+                    "there is no access list `{name}` in this configuration, so its traffic would go unencrypted; add it to the file"
                 );
                 notes.refuse(device.source, *line, message);
                 continue;
@@ -142,7 +142,7 @@ fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, R
             let rules = rule::expand(device, list, Role::Group, notes);
             if rules.len() >= rule::MOST_RULES {
                 let message = format!(
-                    "the access list `{name}` is too long to be read to its end; summarise prefixes in the file"
+                    "the access list `{name}` is too long to import completely; summarise prefixes in the file"
                 );
                 notes.refuse(device.source, *line, message);
                 continue;
@@ -186,7 +186,7 @@ fn permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(us
         let mut compared = written.iter().zip(&ends);
         if compared.any(|(written, end)| !written.is_empty() && end.contains(&Vec::new())) {
             let message = format!(
-                "`{}`: GDOI names one port or all; packets with other ports are encrypted too",
+                "`{}`: GDOI selectors match either one port or all ports; packets with other ports are encrypted too",
                 rule.text
             );
             notes.add(source, rule.line, Weight::Changed, message);
