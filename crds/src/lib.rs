@@ -35,7 +35,7 @@ pub mod services;
 pub mod signer;
 
 #[cfg(feature = "resources")]
-pub mod answer;
+pub mod api_status;
 #[cfg(feature = "resources")]
 pub mod check;
 #[cfg(feature = "resources")]

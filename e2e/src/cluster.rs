@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::kubectl;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 use processes::{run, run_with_input};
 use serde_json::Value;
 
@@ -151,7 +151,7 @@ impl Cluster {
     /// Builds a command that runs `program` in the network namespace of the cluster machine
     /// `machine`.
     pub fn on_machine(&self, machine: &str, program: &str) -> Command {
-        processes::inside(&e2e_cluster::names::of(&self.place, machine), program)
+        processes::inside(&e2e_cluster::netns::of(&self.place, machine), program)
     }
 
     /// Returns the operator's pods.

@@ -16,13 +16,13 @@
 //! deliberate bug to verify that the invariants detect it.
 
 mod audit;
-mod chance;
 mod clock;
 mod consensus;
 mod faults;
+mod injected_bug;
 mod network;
-mod plant;
 mod policy;
+mod rng;
 pub mod roster;
 mod server;
 mod site;
@@ -31,7 +31,7 @@ mod world;
 use std::time::Duration;
 
 pub use audit::{Rule, Violation};
-pub use plant::Plant;
+pub use injected_bug::Plant;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

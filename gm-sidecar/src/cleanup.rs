@@ -3,7 +3,7 @@
 
 use crate::config::NetworkConfig;
 use crate::datapath::remove_diversion;
-use crate::guard::Guard;
+use crate::firewall::Guard;
 use crate::network::Network;
 use crate::runner::RunError;
 use crate::{network_policies, tables};

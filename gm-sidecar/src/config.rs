@@ -1,8 +1,8 @@
 //! Loads the configuration file and validates it once, so that later code needs no checks. Every
 //! error includes the file, the field or line, and the fix.
 
+mod fallback;
 mod flow;
-mod remains;
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -19,8 +19,8 @@ use gm_core::sad::Queues;
 use gm_core::spd::Selector;
 use zeroize::Zeroizing;
 
+pub use fallback::Remains;
 pub(crate) use flow::selectors;
-pub use remains::Remains;
 
 use crate::datapath::MulticastCopies;
 

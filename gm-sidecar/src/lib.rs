@@ -10,12 +10,12 @@
 mod agent_api;
 mod cleanup;
 pub mod cli;
-pub mod clone;
+pub mod clone_detection;
 pub mod config;
 pub mod control;
 pub mod credentials;
 pub mod datapath;
-pub mod guard;
+pub mod firewall;
 pub mod ike;
 pub mod messages;
 pub mod metrics;
@@ -25,8 +25,6 @@ pub mod network;
 mod network_policies;
 pub mod node;
 mod open_connections;
-#[cfg(test)]
-mod own_network;
 pub mod pod;
 pub mod privileges;
 pub mod program;
@@ -34,6 +32,8 @@ pub mod reach;
 pub mod renewal;
 pub mod runner;
 pub mod tables;
+#[cfg(test)]
+mod test_netns;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;

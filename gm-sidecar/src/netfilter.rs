@@ -1,8 +1,8 @@
 //! Netlink access to nftables and conntrack.
 
-pub(crate) mod connections;
+pub(crate) mod conntrack;
 pub(crate) mod elements;
-pub(crate) mod tracked;
+pub(crate) mod tcp_conntrack;
 
 use std::io;
 

@@ -6,8 +6,10 @@
 //! [`crate::firewall`] enforces that independently.
 
 mod destination_tables;
+mod egress_map;
 mod error;
 mod events;
+mod handover;
 mod interface_address;
 mod interfaces;
 mod kernel;
@@ -16,10 +18,8 @@ mod link_attributes;
 mod multicast;
 mod routing_plan;
 mod stacked;
-mod succession;
 mod sysctl;
 mod tunnels;
-mod ways;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -34,9 +34,9 @@ use routing_plan::{Host, Names, Route, RouteKind, RoutingPlan, Rule};
 
 pub use error::NetworkError;
 pub use events::NetworkEvents;
+pub use handover::Position;
 pub use multicast::MulticastMirror;
 pub use stacked::Stacked;
-pub use succession::Position;
 pub use tunnels::{check_interfaces, other_tunnels};
 
 /// Returns whether IP forwarding is enabled for IPv4 or IPv6.

@@ -11,7 +11,7 @@ use crds::services::ServiceProtocol;
 use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
-use crate::guard::{
+use crate::firewall::{
     GuardError, ROSTER_MARK, TableFamily, commit, has_table, remove_table, without,
 };
 
@@ -129,7 +129,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::guard::nft;
+    use crate::firewall::nft;
 
     fn policies() -> NetworkPolicies {
         let policies = json!({

@@ -16,10 +16,10 @@ use std::net::{IpAddr, SocketAddr};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
-use crate::netfilter::connections;
+use crate::firewall::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
+use crate::netfilter::conntrack;
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
-use crate::netfilter::tracked::{Connection, Entry, Tracked};
+use crate::netfilter::tcp_conntrack::{Connection, Entry, Tracked};
 pub(crate) use sockets::Sockets;
 
 /// Name of the nftables table that pauses connections while their NAT entries are moved.
@@ -72,7 +72,7 @@ pub(crate) fn track(member: &str) -> io::Result<()> {
 pub(crate) fn release(member: &str) -> Result<(), GuardError> {
     let is_needed = || {
         // Delete DNATed UDP flows, because the member will no longer move them to another endpoint.
-        connections::forget(|sent, reply| {
+        conntrack::forget(|sent, reply| {
             sent.protocol == Some(Protocol::Udp) && sent.destination != reply.source
         })?;
         let open = Sockets::list()?.open;

@@ -5,7 +5,7 @@
 //! TUN device are known to have been encrypted. Temporary nftables counters detect any probe
 //! packets that passed in plaintext.
 
-mod watch;
+mod plaintext_counter;
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -16,8 +16,8 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::guard::GuardError;
-use watch::Watch;
+use crate::firewall::GuardError;
+use plaintext_counter::Watch;
 
 /// Payload that identifies our probe datagrams.
 const MARK: &[u8] = b"getvpn: are you there?";

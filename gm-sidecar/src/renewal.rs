@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use runtime::watched::{PERIOD, Watched};
+use runtime::file_watcher::{PERIOD, Watched};
 use tokio::sync::mpsc;
 
 use crate::config::{Config, GroupConfig};

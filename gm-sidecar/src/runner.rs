@@ -6,9 +6,9 @@
 
 mod drops;
 mod enforcement;
+mod event_log;
 mod handover;
-mod journal;
-mod looking;
+mod monitoring;
 mod reconfiguring;
 mod reporting;
 mod start;
@@ -24,11 +24,11 @@ use runtime::shutdown::Shutdown;
 use runtime::{clock, entropy};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clone::Signs;
+use crate::clone_detection::Signs;
 use crate::config::Config;
 use crate::control::Command;
 use crate::datapath::{Handle, UnknownSpi};
-use crate::guard::Guard;
+use crate::firewall::Guard;
 use crate::ike::{Arrival, IkeSockets, RekeyGroup};
 use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
@@ -36,8 +36,8 @@ use crate::tables::{self, Tables};
 use crate::{network_policies, or_never};
 use drops::Drops;
 use enforcement::Enforcement;
-use journal::Journal;
-use looking::{KernelNews, TICK};
+use event_log::Journal;
+use monitoring::{KernelNews, TICK};
 
 pub use handover::{Handover, Inheritance};
 pub(crate) use start::close_with;

@@ -23,7 +23,7 @@ use runtime::{clock, lock};
 use tokio::sync::Notify;
 
 use crate::config::Config;
-use crate::guard::{GuardError, TableFamily, remove_table};
+use crate::firewall::{GuardError, TableFamily, remove_table};
 use crate::netfilter::elements::Writer;
 use crate::{open_connections, or_never};
 use flows::Rules;

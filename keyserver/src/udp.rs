@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use gikev2::Transmit;
 use nix::ifaddrs::getifaddrs;
-use runtime::seldom::Seldom;
+use runtime::log_limiter::Seldom;
 use runtime::tell;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;

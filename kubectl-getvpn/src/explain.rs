@@ -2,7 +2,7 @@
 //! first, then its groups' rules, then the encryption direction.
 
 mod pods;
-mod question;
+mod query;
 
 use std::fmt;
 
@@ -14,9 +14,9 @@ use operator_core::group_member::coverage::in_clear;
 use serde::Serialize;
 
 pub(crate) use pods::{End, between};
-pub(crate) use question::{Question, protocol};
+pub(crate) use query::{Question, protocol};
 
-use question::Fit;
+use query::Fit;
 use testbed::error::LabError;
 use testbed::plan::Plan;
 use testbed::resources::Resources;

@@ -19,10 +19,10 @@ use operator_core::labels;
 use runtime::lock;
 use serde::Serialize;
 
-use crate::api::Namespaced;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests::Namespaced;
 use crate::metrics::{KindLabel, Metrics};
-use crate::store::Objects;
+use crate::watch_store::Objects;
 
 /// Resource version that makes an apply succeed only if the object does not exist yet.
 ///
@@ -286,7 +286,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::api_server::ApiServer;
+    use crate::fake_api_server::ApiServer;
 
     const PATH: &str = "/api/v1/namespaces/wan/configmaps/news-ks";
 

@@ -14,14 +14,14 @@ use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{labels, names};
 use serde_json::json;
 
-use crate::api;
 use crate::apply::Applier;
-use crate::back_off::BackOff;
+use crate::backoff::BackOff;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests;
 use crate::serving::Serving;
-use crate::store::Objects;
+use crate::watch_store::Objects;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -145,7 +145,8 @@ async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), E
 /// yet.
 async fn endpoint(context: &Context) -> Result<Option<String>, Error> {
     let own = &context.arguments.namespace;
-    let service = api::read(&context.client, "Service", own, names::ENROLMENT_SERVICE).await?;
+    let service =
+        kube_requests::read(&context.client, "Service", own, names::ENROLMENT_SERVICE).await?;
     Ok(service.as_ref().and_then(address))
 }
 

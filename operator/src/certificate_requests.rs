@@ -25,10 +25,10 @@ use operator_core::group_member::certificate::{Facts, Refusal, Wanted, judge};
 use runtime::lock;
 use serde_json::json;
 
-use crate::api::Namespaced;
-use crate::authority::{AuthorityError, MemberCertificate, requested_name};
+use crate::ca::{AuthorityError, MemberCertificate, requested_name};
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests::Namespaced;
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
 

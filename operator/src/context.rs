@@ -8,15 +8,15 @@ use operator_core::feed::Topic;
 use runtime::health::Health;
 use tokio::task::JoinSet;
 
-use crate::authority::Authorities;
+use crate::ca::Authorities;
 use crate::cli::Arguments;
-use crate::cluster::Cluster;
+use crate::cluster_addresses::Cluster;
+use crate::cluster_cache::Stores;
 use crate::events::Events;
-use crate::judged::Judgements;
 use crate::metrics::Metrics;
 use crate::reports::Reports;
-use crate::stores::Stores;
-use crate::unmarked::Unmarked;
+use crate::unwatched_pods::Unmarked;
+use crate::validation_cache::Judgements;
 
 /// Clients, caches and settings shared by all components of the operator. Clones share the same
 /// state.

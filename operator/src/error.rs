@@ -4,7 +4,7 @@ use crds::admin::client::ClientError;
 use kube::runtime::finalizer;
 use operator_core::key_server::ownership::{self, Foreign};
 
-use crate::authority::AuthorityError;
+use crate::ca::AuthorityError;
 
 /// Prefix of the operation text in PVC expansion errors, used to recognize those errors.
 pub(crate) const GROW: &str = "expand volume claim";
@@ -50,7 +50,7 @@ pub enum Error {
 /// Formats the API server's error response, or the client error if there was no response.
 fn words(error: &kube::Error) -> String {
     match error {
-        kube::Error::Api(status) => crds::answer::words(status),
+        kube::Error::Api(status) => crds::api_status::words(status),
         other => other.to_string(),
     }
 }

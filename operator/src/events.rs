@@ -4,7 +4,7 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::{Client, ResourceExt};
 use runtime::message::{Message, Severity};
 
-use crate::api::Kind;
+use crate::kube_requests::Kind;
 
 /// The `reportingController` of the operator's Events.
 const CONTROLLER: &str = "getvpn.dev/operator";
@@ -87,8 +87,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::fixtures::group;
     use crate::messages::POLICY_REJECTED;
-    use crate::samples::group;
 
     #[tokio::test]
     async fn only_what_is_said_again_of_an_unchanged_object_is_a_repeat() {

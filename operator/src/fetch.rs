@@ -17,10 +17,10 @@ use operator_core::key_server::storage::ClaimView;
 use operator_core::sharing::GroupKey;
 use operator_core::{labels, names};
 
-use crate::api::{self, Namespaced};
+use crate::cluster_cache::Stores;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests::{self, Namespaced};
 use crate::sharing;
-use crate::stores::Stores;
 
 /// Name for a PersistentVolumeClaim in error messages.
 pub(crate) const CLAIM: &str = "volume claim";
@@ -148,7 +148,7 @@ pub async fn claims(
     for ordinal in 0..MOST_REPLICAS {
         let name = names::volume_claim(group, ordinal);
         let claim: Option<PersistentVolumeClaim> =
-            api::read(client, CLAIM, namespace, &name).await?;
+            kube_requests::read(client, CLAIM, namespace, &name).await?;
         let claim = claim.filter(|claim| ownership::is_claim_of(group, &claim.metadata));
         views.extend(claim.and_then(|claim| view(name, &claim)));
     }
@@ -168,7 +168,8 @@ pub async fn claims_are_free(
     for ordinal in ordinals {
         let name = names::volume_claim(group, ordinal);
         let claim =
-            api::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name).await?;
+            kube_requests::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name)
+                .await?;
         if claim.is_some_and(|claim| !ownership::is_claim_of(group, &claim)) {
             foreign.push(Foreign {
                 kind: "PersistentVolumeClaim".to_owned(),
@@ -195,7 +196,8 @@ pub async fn kept_volumes(
     for ordinal in (0..MOST_REPLICAS).rev() {
         let name = names::volume_claim(group, ordinal);
         let claim =
-            api::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name).await?;
+            kube_requests::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name)
+                .await?;
         let counts = claim.is_some_and(|claim| {
             let made = claim.creation_timestamp.as_ref();
             claim.deletion_timestamp.is_none()

@@ -14,7 +14,7 @@ use operator_core::rbac;
 use serde_json::json;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout, timeout_at};
 
-use crate::{api, status};
+use crate::{kube_requests, status};
 
 /// Maximum interval between attempts to acquire or renew the Lease.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -155,7 +155,7 @@ impl KubernetesLease {
         };
         // Include the resource version, so that only one of two competing replicas succeeds.
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": spec });
-        let written = api::merge(&self.leases, rbac::LEASE, patch).await?;
+        let written = kube_requests::merge(&self.leases, rbac::LEASE, patch).await?;
         self.seen = Some((written.resource_version(), now));
         Ok(true)
     }
@@ -200,7 +200,9 @@ async fn clear_holder(
         "metadata": { "resourceVersion": version },
         "spec": { "holderIdentity": null },
     });
-    api::merge(leases, rbac::LEASE, patch).await.map(drop)
+    kube_requests::merge(leases, rbac::LEASE, patch)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -8,44 +8,44 @@
 // `println!` panics on a broken pipe. Use `runtime::standard_output` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-pub mod api;
-#[cfg(test)]
-mod api_server;
 pub mod apply;
-pub mod authority;
-mod back_off;
+mod backoff;
+pub mod ca;
 pub mod ca_bundle;
 pub mod certificate_requests;
 pub mod check;
 pub mod cli;
-pub mod cluster;
+pub mod cluster_addresses;
+pub mod cluster_cache;
 pub mod context;
 pub mod controllers;
-pub mod definitions;
+pub mod crd_discovery;
 pub mod enrolment;
+pub mod entry_point;
 pub mod error;
 pub mod events;
+#[cfg(test)]
+mod fake_api_server;
 pub mod fetch;
+#[cfg(test)]
+mod fixtures;
 mod group_pods;
-pub mod judged;
-pub mod key_servers;
+pub mod key_server_client;
+pub mod kube_requests;
 pub mod lease;
+pub mod member_lists;
 pub mod messages;
 pub mod metrics;
 mod node_agents;
-pub mod observations;
-pub mod process;
-pub mod program;
 pub mod reports;
-#[cfg(test)]
-mod samples;
 pub mod secrets;
 pub mod serving;
 mod sharing;
 pub mod status;
-pub mod store;
-pub mod stores;
+pub mod supervisor;
 #[cfg(test)]
 mod threat_model;
-pub mod unmarked;
+pub mod unwatched_pods;
+pub mod validation_cache;
+pub mod watch_store;
 pub mod webhook;

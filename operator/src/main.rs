@@ -2,5 +2,5 @@
 
 fn main() -> std::process::ExitCode {
     runtime::set_version!();
-    operator::program::main()
+    operator::entry_point::main()
 }

@@ -19,10 +19,10 @@ use operator_core::injection::leaving;
 use operator_core::labels;
 use serde_json::json;
 
-use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
-use crate::store::{Touch, news};
+use crate::kube_requests;
+use crate::watch_store::{Touch, news};
 
 /// Interval for checking whether another client changed a node label.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -134,7 +134,7 @@ async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {
             _ => continue,
         };
         let patch = json!({ "metadata": { "labels": { NODE_LABEL: value } } });
-        let patched = api::merge(&nodes, &name, patch).await;
+        let patched = kube_requests::merge(&nodes, &name, patch).await;
         patched.doing(|| format!("label node {name}"))?;
     }
     Ok(())

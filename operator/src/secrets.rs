@@ -20,14 +20,14 @@ use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::api;
 use crate::apply::{Applier, aside, own};
-use crate::authority::secret_text;
-use crate::authority::{
+use crate::ca::secret_text;
+use crate::ca::{
     Authorities, Authority, AuthorityError, IssueError, Issued, Purpose, Subject, present,
 };
 use crate::error::{Doing as _, Error};
 use crate::fetch::CLAIM;
+use crate::kube_requests;
 use crate::metrics::Metrics;
 
 /// Creates and renews the Secrets of key servers.
@@ -113,7 +113,8 @@ impl Secrets {
     /// Returns the resource version of a user-provided Secret without reading its data, or `None`
     /// if it does not exist.
     pub async fn version(&self, namespace: &str, name: &str) -> Result<Option<String>, Error> {
-        let found = api::read_metadata::<Secret>(&self.client, "Secret", namespace, name).await?;
+        let found =
+            kube_requests::read_metadata::<Secret>(&self.client, "Secret", namespace, name).await?;
         Ok(found.and_then(|found| found.resource_version))
     }
 
@@ -221,7 +222,7 @@ impl Secrets {
         }
         for ordinal in 0..MOST_REPLICAS {
             let claim = names::volume_claim(group, ordinal);
-            let found = api::read(&self.client, CLAIM, namespace, &claim).await?;
+            let found = kube_requests::read(&self.client, CLAIM, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
                 claim.metadata.deletion_timestamp.is_none()
                     && ownership::is_claim_of(group, &claim.metadata)
@@ -259,7 +260,7 @@ impl Secrets {
             "resourceVersion": present.resource_version,
             "ownerReferences": wanted,
         } });
-        match api::merge(&api, &name, patch).await {
+        match kube_requests::merge(&api, &name, patch).await {
             Ok(_) => Ok(()),
             // Some clusters require delete permission to change owner references. Do not block the
             // group because of that.
@@ -313,7 +314,7 @@ impl Secrets {
     }
 
     async fn read(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
-        api::read(&self.client, "Secret", namespace, name).await
+        kube_requests::read(&self.client, "Secret", namespace, name).await
     }
 }
 

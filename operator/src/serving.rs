@@ -7,7 +7,7 @@
 //! rotation, the next CA is generated in advance and pinned too. It replaces the current CA when
 //! that CA's Secret is deleted.
 
-mod authorities;
+mod ca_secrets;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::authority::Purpose;
+use crate::ca::Purpose;
 use crate::cli::Arguments;
 
 /// Lifetime of the serving certificate.
@@ -108,7 +108,7 @@ async fn again(secrets: &Api<Secret>, arguments: &Arguments) -> Made {
 }
 
 async fn make(secrets: &Api<Secret>, arguments: &Arguments) -> anyhow::Result<Made> {
-    let found = authorities::ensure(secrets).await?;
+    let found = ca_secrets::ensure(secrets).await?;
     let authority = found.present;
     let name = names::service_host(names::ENROLMENT_SERVICE, &arguments.namespace);
     let webhook = names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace);

@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use operator_core::labels::Labels;
 use operator_core::sharing::{self, GroupKey};
 
-use crate::stores::Stores;
+use crate::cluster_cache::Stores;
 
 /// The label that Kubernetes sets to the name of each namespace.
 const NAME: &str = "kubernetes.io/metadata.name";

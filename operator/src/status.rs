@@ -12,9 +12,9 @@ use operator_core::labels;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::Namespaced;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests::Namespaced;
 use crate::metrics::KindLabel;
 
 /// Writes `status` to `object` if it differs from `current`, and returns whether it was written.

@@ -1,7 +1,7 @@
 //! The mutating admission webhook, which injects the sidecar into new pods.
 
+mod live_namespaces;
 mod review;
-mod views;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,10 +25,10 @@ use tokio::sync::{Semaphore, watch};
 use crate::cli::{Arguments, Switch};
 use crate::context::Context;
 use crate::fetch::Namespace;
-use crate::judged::Judged;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::DecisionLabel;
-use views::Views;
+use crate::validation_cache::Judged;
+use live_namespaces::Views;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
 /// parts of the pod.

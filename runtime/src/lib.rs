@@ -5,10 +5,10 @@
 //! The pure crates take time and randomness as arguments. Only this crate reads them from the
 //! operating system.
 
+pub mod api_timeout;
 pub mod clock;
 pub mod entropy;
 pub mod exit;
-pub mod patience;
 pub mod pem;
 #[cfg(target_os = "linux")]
 mod service;

@@ -3,8 +3,8 @@
 //! It accepts any text encoding and line ending, indentation, text between blocks, and files
 //! concatenated without a newline. A malformed certificate is always an error and is never skipped.
 
-mod binary;
 mod block;
+mod der_detection;
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 use zeroize::Zeroizing;
 
 use crate::text;
-use binary::Binary;
 use block::Block;
+use der_detection::Binary;
 
 /// An error from reading a PEM file, with a suggested fix. The message never includes the file's
 /// data.

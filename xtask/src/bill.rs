@@ -226,7 +226,7 @@ fn text(file: &Path) -> Result<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use e2e_cluster::like::Like;
+use e2e_cluster::binaries::Versions;
+use e2e_cluster::flavor::Like;
 use e2e_cluster::machine::Machine;
 use e2e_cluster::network::PodNetwork;
-use e2e_cluster::place::Place;
-use e2e_cluster::programs::Versions;
+use e2e_cluster::paths::Place;
 use e2e_cluster::record::Records;
 use e2e_cluster::up::UpOptions;
 use e2e_cluster::{down, forward, host, kubectl, load, status, up, volumes};

@@ -311,7 +311,7 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -17,7 +17,7 @@ use anyhow::{Result, bail};
 use e2e_cluster::files;
 use e2e_cluster::image::write_all;
 use e2e_cluster::load::load;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 use crate::architecture::Architecture;
 use crate::bill::Crates;
@@ -207,7 +207,7 @@ pub(crate) fn strip(names: &[&str], from: &Path, to: &Path) -> Result<()> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -188,7 +188,7 @@ fn write(page: &Path, figures: &[Figure]) -> Result<()> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     /// The figures on the page are counted again by every `cargo xtask test`.

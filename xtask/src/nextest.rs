@@ -226,7 +226,7 @@ fn parse(events: &str) -> impl Iterator<Item = Value> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

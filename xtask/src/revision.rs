@@ -94,7 +94,7 @@ fn git(sources: &Path, arguments: &[&str]) -> Option<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use std::collections::BTreeSet;
 
     use super::*;

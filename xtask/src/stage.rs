@@ -260,7 +260,7 @@ fn with_prefix(prefix: &[&str], command: &Command) -> Command {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -6,8 +6,8 @@
 use std::process::Command;
 
 use anyhow::Result;
-use e2e_cluster::place::Place;
-use e2e_cluster::programs::Versions;
+use e2e_cluster::binaries::Versions;
+use e2e_cluster::paths::Place;
 
 use crate::cluster::Own;
 use crate::nextest::{Nextest, Stage};

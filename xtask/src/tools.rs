@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use e2e_cluster::conda::Packages;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 use crate::programs::run_shown;
 use crate::workspace::cargo;

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 use crate::architecture::Architecture;
 use crate::bill::PROGRAMS;

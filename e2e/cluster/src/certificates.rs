@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::files;
 use crate::network::{API_SERVICE, CONTROL, Node};
-use crate::place::Place;
+use crate::paths::Place;
 use processes::run;
 
 /// Certificate validity in days, longer than the lifetime of any test cluster.

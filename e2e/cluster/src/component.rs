@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use crate::machine::Machine;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::Records;
 use processes::{run, tail_of};
 

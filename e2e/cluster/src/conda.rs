@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use crate::files;
 use crate::lock::Lock;
-use crate::place::Place;
+use crate::paths::Place;
 
 /// File that marks an environment as completely installed.
 const COMPLETE: &str = "complete";

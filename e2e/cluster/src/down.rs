@@ -5,10 +5,10 @@ use std::fs;
 use anyhow::{Context, Result, bail};
 
 use crate::lock::Lock;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::Records;
-use crate::shape::Shape;
-use crate::{host, names};
+use crate::topology::Shape;
+use crate::{host, netns};
 
 /// Kills all cluster processes and removes the cluster's state. Succeeds if there is no cluster.
 ///
@@ -35,7 +35,7 @@ pub(crate) fn remove(place: &Place) -> Result<()> {
     for process in records.all().iter().filter(|process| !process.is_first()) {
         process.kill()?;
     }
-    names::take(place, &shape.machines())?;
+    netns::take(place, &shape.machines())?;
     host::remove_groups(place)?;
     let mounts = mounts_below(place);
     if !mounts.is_empty() {

@@ -6,9 +6,9 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 
 use anyhow::{Context, Result};
 
-use crate::control;
+use crate::control_plane;
 use crate::machine::Machine;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::Records;
 
 /// Name of the port forwarder's process record and log file.
@@ -17,7 +17,7 @@ pub(crate) const NAME: &str = "forward";
 /// Forwards connections to the API server until the process is killed.
 pub fn serve(place: &Place) -> Result<()> {
     let records = Records::read(&place.state)?;
-    let control = Machine::find(&records, control::MACHINE)
+    let control = Machine::find(&records, control_plane::MACHINE)
         .context("the control plane machine is not running")?;
     let listener = TcpListener::bind(("127.0.0.1", place.port))
         .with_context(|| format!("port {} of 127.0.0.1 is in use", place.port))?;

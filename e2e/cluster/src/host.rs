@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
 
 use crate::files;
-use crate::place::Place;
+use crate::paths::Place;
 use processes::find;
 
 /// Directory in which Debian installs the CNI plugins.

@@ -160,7 +160,7 @@ fn architecture() -> &'static str {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     fn image() -> Image {

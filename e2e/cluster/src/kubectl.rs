@@ -5,8 +5,8 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::place::Place;
-use crate::programs::directory;
+use crate::binaries::directory;
+use crate::paths::Place;
 
 /// Returns the path of the cached kubectl that matches the cluster's version.
 pub fn program(place: &Place) -> Result<PathBuf> {

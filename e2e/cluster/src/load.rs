@@ -8,9 +8,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::machine::Machine;
 use crate::node::CONTAINERD_SOCKET;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::Records;
-use crate::shape::Shape;
+use crate::topology::Shape;
 
 /// Loads an archive (OCI layout or `docker save`) into every node.
 pub fn load(place: &Place, archive: &Path) -> Result<()> {

@@ -32,7 +32,7 @@ impl Lock {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use nix::sched::{CloneFlags, setns};
 
 use crate::files;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::{FIRST, Process, Records};
 use processes::{ProcessRecord, run, tail_of};
 

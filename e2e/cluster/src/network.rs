@@ -15,7 +15,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::like::Like;
+use crate::flavor::Like;
 use crate::machine::Machine;
 use processes::run;
 

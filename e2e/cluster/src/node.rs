@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::component::Component;
 use crate::files;
+use crate::flavor::Like;
 use crate::host::{NETWORK_PLUGINS, group};
-use crate::like::Like;
 use crate::network::{DNS_SERVICE, Node, PodNetwork};
-use crate::place::Place;
+use crate::paths::Place;
 use crate::standard_images::PAUSE;
 
 /// Path of containerd's socket inside a node.

@@ -113,7 +113,7 @@ impl Records {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use std::fs;
 
     use super::*;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::files;
 use crate::lock::Lock;
-use crate::place::Place;
+use crate::paths::Place;
 use processes::{find, run, tail};
 
 /// Kubernetes version. Must match `go.mod`.
@@ -231,7 +231,7 @@ fn version(text: &str) -> Option<(u32, u32)> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::files;
 use crate::image::Image;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::tar::{Entry, Tree};
 use processes::run;
 

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use anyhow::Result;
 
 use crate::kubectl::kubectl;
-use crate::place::Place;
+use crate::paths::Place;
 use crate::record::{Process, Records};
-use crate::shape::Shape;
+use crate::topology::Shape;
 use crate::{forward, volumes};
 use processes::run;
 

@@ -77,7 +77,7 @@ pub fn compressed(content: &[u8]) -> Result<Vec<u8>> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use std::process::Command;
 
     use super::*;

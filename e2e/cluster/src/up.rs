@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use crate::binaries::{self, Versions};
 use crate::files;
+use crate::flavor::Like;
 use crate::kubectl::kubectl;
-use crate::like::Like;
 use crate::lock::Lock;
 use crate::machine::{Machine, spawn};
 use crate::network::{PodNetwork, connect_control, connect_node, unplug_node, write_resolver};
-use crate::place::Place;
-use crate::programs::{self, Versions};
+use crate::paths::Place;
 use crate::record::{Process, Records};
-use crate::shape::Shape;
+use crate::topology::Shape;
 use crate::{
-    certificates, control, down, forward, host, load, names, node, standard_images, volumes,
+    certificates, control_plane, down, forward, host, load, netns, node, standard_images, volumes,
 };
 use processes::{run, run_with_input, tail_of};
 
@@ -94,7 +94,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     }
     let start = Instant::now();
     let mut records = Records::read(&place.state)?;
-    if Machine::find(&records, control::MACHINE).is_none() {
+    if Machine::find(&records, control_plane::MACHINE).is_none() {
         prepare(place, shape)?;
         machines(place, &mut records, shape)?;
         said(start, "created machines and certificates");
@@ -104,7 +104,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
         programs_of(place, &mut records, shape, &name, start)?;
     }
     let images =
-        standard_images::pack(place, &pause, &programs::directory(place)?.join("coredns"))?;
+        standard_images::pack(place, &pause, &binaries::directory(place)?.join("coredns"))?;
     for image in images {
         load::load(place, &image)?;
     }
@@ -152,13 +152,13 @@ fn own_directory(place: &Place) -> Result<Lock> {
 
 fn prepare(place: &Place, shape: Shape) -> Result<()> {
     host::check_port(place.port)?;
-    names::check(place, &shape.machines())?;
+    netns::check(place, &shape.machines())?;
     place.describe(&shape)?;
     files::make_directory(&place.logs())?;
     files::make_directory(&place.state.join("images"))?;
     write_resolver(&place.state)?;
     certificates::make(place, &shape.nodes())?;
-    control::write_files(place)?;
+    control_plane::write_files(place)?;
     for one in shape.nodes() {
         node::write_files(place, &one, shape.pods, shape.like)?;
         host::make_group(place, &one.name)?;
@@ -167,7 +167,7 @@ fn prepare(place: &Place, shape: Shape) -> Result<()> {
 }
 
 fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
-    let control = machine(place, records, control::MACHINE)?;
+    let control = machine(place, records, control_plane::MACHINE)?;
     connect_control(&control)?;
     let nodes = shape.nodes();
     for node in &nodes {
@@ -179,10 +179,10 @@ fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
 
 fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
     let pause = standard_images::pause_program(place)?;
-    let programs = programs::directory(place)?;
+    let programs = binaries::directory(place)?;
     let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
     let machine = Machine::start(place, records, name, &pause, &visible)?;
-    names::give(place, &machine)?;
+    netns::give(place, &machine)?;
     Ok(machine)
 }
 
@@ -198,10 +198,10 @@ pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()>
     let running = |name| {
         Machine::find(&records, name).with_context(|| format!("machine {name} is not running"))
     };
-    let control = running(control::MACHINE)?;
+    let control = running(control_plane::MACHINE)?;
     unplug_node(&control, node)?;
     running(name)?.init.kill()?;
-    names::take(place, std::slice::from_ref(&node.name))?;
+    netns::take(place, std::slice::from_ref(&node.name))?;
     meanwhile();
     connect_node(&control, &machine(place, &mut records, name)?, node, &nodes)?;
     programs_of(place, &mut records, shape, name, Instant::now())

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::kubectl::kubectl;
-use crate::place::Place;
+use crate::paths::Place;
 use processes::{run, run_with_input};
 
 /// Name of the provisioner's process record and log file.
@@ -222,7 +222,7 @@ fn directory(place: &Place, volume: &str) -> PathBuf {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     fn claim() -> Value {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 use processes::find;
 use runtime::shutdown::Shutdown;
 

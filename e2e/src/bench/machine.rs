@@ -67,7 +67,7 @@ fn model(information: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

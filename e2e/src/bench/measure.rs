@@ -268,7 +268,7 @@ impl Effort {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -191,8 +191,8 @@ fn escaped(text: &str) -> String {
 }
 
 #[cfg(test)]
-mod self_tests {
-    use super::super::statistics::self_tests::rounds;
+mod tests {
+    use super::super::statistics::tests::rounds;
     use super::*;
 
     fn machine() -> Machine {

@@ -102,7 +102,7 @@ fn read<Last: std::str::FromStr>(told: &str) -> Option<(Vec<u32>, Last)> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -91,7 +91,7 @@ fn foreign<'a>(processes: &'a [Stat], ours: &[u32]) -> impl Iterator<Item = &'a 
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

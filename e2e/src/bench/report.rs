@@ -88,8 +88,8 @@ fn sample(sample: &Sample) -> Value {
 }
 
 #[cfg(test)]
-mod self_tests {
-    use super::super::statistics::self_tests::rounds;
+mod tests {
+    use super::super::statistics::tests::rounds;
     use super::*;
 
     #[test]

@@ -11,7 +11,7 @@ use super::child::go_on;
 use super::datagrams::{beside, socket_in};
 use super::measure::SMALL;
 use super::{FAR, NEAR};
-use crate::load::figures::Times;
+use crate::load::stats::Times;
 use crate::traffic::is_late;
 
 /// The UDP port of the echo server.

@@ -15,8 +15,8 @@ use super::quiet::{DISTURBS, Others};
 use super::stream::Streams;
 use super::tunnel::{DataPath, Tunnel};
 use super::{DESTINATIONS, ENDS, FAR, MANY, datagrams, round_trip, stream};
-use crate::load::figures::Times;
 use crate::load::process::Usage;
+use crate::load::stats::Times;
 
 pub use super::statistics::{Ratio, Round, Rounds, Spread};
 

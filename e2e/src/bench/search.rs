@@ -78,7 +78,7 @@ impl Search {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     /// Runs a search on a simulated path limited to `capacity`. Returns the rate found and the

@@ -127,7 +127,7 @@ fn median(sorted: &[f64]) -> Option<f64> {
 }
 
 #[cfg(test)]
-pub(super) mod self_tests {
+pub(super) mod tests {
     use super::super::install::Peer;
     use super::super::measure::Load;
     use super::*;

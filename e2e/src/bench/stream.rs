@@ -167,7 +167,7 @@ fn in_state(table: &str, state: &str) -> usize {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use serde_json::json;
 
     use super::*;

@@ -147,8 +147,8 @@ fn aligned(rows: &[Vec<String>]) -> String {
 }
 
 #[cfg(test)]
-mod self_tests {
-    use super::super::statistics::self_tests::rounds;
+mod tests {
+    use super::super::statistics::tests::rounds;
     use super::*;
 
     #[test]

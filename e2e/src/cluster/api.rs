@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::runtime::Runtime;
 
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -6,10 +6,10 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use e2e_cluster::like::Like;
+use e2e_cluster::flavor::Like;
 use e2e_cluster::network::Node;
-use e2e_cluster::place::Place;
-use e2e_cluster::shape::Shape;
+use e2e_cluster::paths::Place;
+use e2e_cluster::topology::Shape;
 use processes::tail;
 use serde_json::{Value, json};
 
@@ -236,9 +236,9 @@ spec:
 
 /// The configuration of the running cluster, or the default if it cannot be read.
 static SHAPE: LazyLock<Shape> = LazyLock::new(|| {
-    let place = Place::from_environment().ok();
-    let shape = place.and_then(|place| Shape::read(&place).ok().flatten());
-    shape.unwrap_or_default()
+    let paths = Place::from_environment().ok();
+    let topology = paths.and_then(|paths| Shape::read(&paths).ok().flatten());
+    topology.unwrap_or_default()
 });
 
 /// Names of the first two nodes.

@@ -51,7 +51,7 @@ impl ClusterWatch {
         let mut captures = Vec::new();
         for node in nodes {
             let judge = Arc::clone(&judge);
-            let namespace = e2e_cluster::names::of(&cluster.place, node);
+            let namespace = e2e_cluster::netns::of(&cluster.place, node);
             captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
                 // Search for the canary before taking the lock, to avoid blocking the other capture
                 // threads.

@@ -14,8 +14,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::credentials::member_name;
-use super::figures::{Failures, Times};
 use super::member::{Counters, Member, Plan, Report, Shared};
+use super::stats::{Failures, Times};
 
 /// The maximum number of simulated members. Each needs its own loopback address in 127.16.0.0/12.
 pub const MOST_MEMBERS: usize = 1 << 20;

@@ -10,7 +10,6 @@
 
 pub mod credentials;
 pub mod feed;
-pub mod figures;
 pub mod fleet;
 pub mod growth;
 pub mod member;
@@ -19,6 +18,7 @@ pub mod process;
 pub mod registrations;
 pub mod rekey;
 pub mod servers;
+pub mod stats;
 
 /// The ID of the group that simulated members join.
 pub const GROUP_ID: u32 = 8_008;

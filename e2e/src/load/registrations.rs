@@ -12,10 +12,10 @@ use gikev2::exchange::proposal::KeyExchangeChoice;
 use testbed::provision::certificates::Authority;
 
 use super::credentials::{self, Method};
-use super::figures::{milliseconds, per_second};
 use super::fleet::{Fleet, Orders, Registrations};
 use super::process::Usage;
 use super::servers::{Servers, Terms, Trust};
+use super::stats::{milliseconds, per_second};
 use super::{GROUP, GROUP_ID};
 
 /// The key servers' idle timeout for IKE SAs (RFC 9838 §2.3.3), plus time to delete them.

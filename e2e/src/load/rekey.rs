@@ -9,11 +9,11 @@ use crds::admin::client::Client;
 use crds::admin::request::RekeyRequest;
 
 use super::GROUP;
-use super::figures::milliseconds;
 use super::fleet::{Fleet, Rekeyed};
 use super::process::Usage;
 use super::registrations::{self, Report as RegistrationReport};
 use super::servers::Terms;
+use super::stats::milliseconds;
 
 /// The interval between polls of the primary's acknowledgement count.
 const LOOK: Duration = Duration::from_millis(50);

@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use keyserver_core::cooperation::in_every_majority;
+use keyserver_core::leadership::in_every_majority;
 use keyserver_core::server::Role;
 use keyserver_core::state::command::CommandKey;
 
-use super::chance::Chance;
+use super::rng::Chance;
 
 /// The maximum time for which a leader that has lost its majority keeps acting as leader.
 const LEASE: Duration = Duration::from_millis(1_500);

@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use super::HOUR;
-use super::chance::Chance;
 use super::network::Host;
+use super::rng::Chance;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {

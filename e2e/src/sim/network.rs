@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use gikev2::Transmit;
 
 use super::Seen;
-use super::chance::Chance;
+use super::rng::Chance;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Host {

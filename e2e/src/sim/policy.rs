@@ -8,7 +8,7 @@ use crds::policy::{
     RegistrationPolicy, RekeyPolicy, Rule, SecurityAssociationPolicy, SignatureAlgorithm,
 };
 
-use super::chance::Chance;
+use super::rng::Chance;
 
 /// The ID of the simulated group.
 pub(super) const GROUP_ID: u32 = 1234;

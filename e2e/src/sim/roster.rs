@@ -13,7 +13,7 @@ use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{LEARNED_TIMEOUT, Output, Relay, Replica};
 use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 
-use super::chance::Chance;
+use super::rng::Chance;
 
 const GROUP: &str = "shop/wan";
 const NAMESPACE: &str = "shop";

@@ -13,7 +13,7 @@ use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{Config, Eviction, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::Command;
-use runtime::standstill::Clocks;
+use runtime::suspension::Clocks;
 
 use super::consensus::Standing;
 use super::policy::GROUP;

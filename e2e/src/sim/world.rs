@@ -1,13 +1,13 @@
 //! The simulation's complete state and its discrete-event loop.
 
+mod bug_injection;
 mod day;
 mod event;
+mod fault_injection;
 mod outage;
 mod outputs;
-mod planting;
 mod restore;
 mod traffic;
-mod trouble;
 
 use crds::member_config::FailureMode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +21,12 @@ use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminRequest, Role};
 
 use super::audit::{Audit, Broken, Rule, Violation};
-use super::chance::Chance;
 use super::consensus::{Consensus, Links};
 use super::faults::{Fault, Schedule};
+use super::injected_bug::Plant;
 use super::network::{Flight, Host, Load, Network, Weather};
-use super::plant::Plant;
 use super::policy::policy;
+use super::rng::Chance;
 use super::server::Server;
 use super::site::Site;
 use super::{Report, Seen};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use e2e_cluster::kubectl;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 use serde_json::Value;
 
 pub(crate) fn root() -> PathBuf {

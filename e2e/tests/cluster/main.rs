@@ -6,13 +6,13 @@
 mod command_line;
 mod compatibility;
 mod disruption;
-mod foreign_objects;
 mod gateway;
 mod injection;
 mod key_servers;
 mod load;
 mod migration;
 mod multicast;
+mod name_conflicts;
 mod namespaces;
 mod network_policies;
 mod node_failures;
@@ -30,6 +30,6 @@ mod secrets;
 mod services;
 mod uninstallation;
 mod upgrade;
-mod used_rights;
+mod used_permissions;
 
 use e2e::cluster::NODES;

@@ -102,10 +102,10 @@ fn start_router(space: &Namespace<'_>) -> Peer {
     ];
     space.kubectl(&patch).expect("an address");
     let node = pod["status"]["hostIP"].as_str().expect("its node");
-    let outside = e2e_cluster::names::of(&space.cluster.place, "control");
+    let outside = e2e_cluster::netns::of(&space.cluster.place, "control");
     let route = ["route", "replace", balanced, "via", node];
     processes::run(processes::inside(&outside, "ip").args(route)).expect("a route");
-    let inside = e2e_cluster::names::of(
+    let inside = e2e_cluster::netns::of(
         &space.cluster.place,
         pod["spec"]["nodeName"].as_str().expect("its node"),
     );

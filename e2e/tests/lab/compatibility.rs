@@ -8,7 +8,7 @@ use e2e::compatibility::Interface;
 use e2e::rig::Rig;
 use testbed::down::down;
 
-use crate::support::programs::program;
+use crate::support::binaries::program;
 
 const LAB: &str = "compatibility";
 const TIMEOUT: Duration = Duration::from_secs(60);

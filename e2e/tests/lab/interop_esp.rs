@@ -3,7 +3,7 @@
 //! scapy decrypts getvpn's packets, getvpn decrypts scapy's packets, and tshark verifies getvpn's
 //! ICV.
 
-use crate::support::{filter, ip, tshark};
+use crate::support::{ip, pipe, tshark};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
 use std::sync::Arc;
@@ -164,7 +164,7 @@ fn sealed(installed: &Installed, inner: &[Vec<u8>]) -> Vec<Vec<u8>> {
 /// result.
 fn scapy(job: &serde_json::Value, answer: &str) -> Vec<u8> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/esp.py");
-    let output = filter::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
+    let output = pipe::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
     let output: serde_json::Value =
         serde_json::from_slice(&output).expect("the script prints JSON");
     hex::decode(output[answer].as_str().expect("hex")).expect("hex")

@@ -5,7 +5,7 @@
 //! builds.
 #![cfg(debug_assertions)]
 
-use crate::support::filter;
+use crate::support::pipe;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Instant;
@@ -192,7 +192,7 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
         "derivation": hex::encode(keys.derivation.as_bytes()),
         "encryption": hex::encode(keys.responder_encryption.as_bytes()),
     });
-    let output = filter::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
+    let output = pipe::run(Command::new(PYTHON).arg(script), job.to_string().as_bytes());
     let found: serde_json::Value = serde_json::from_slice(&output).expect("JSON");
     assert_eq!(
         found,

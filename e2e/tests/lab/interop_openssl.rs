@@ -3,7 +3,7 @@
 //!
 //! The signed data is rebuilt from the wire bytes without using the `gikev2` crate.
 
-use crate::support::{filter, group};
+use crate::support::{group, pipe};
 use std::fs;
 use std::process::Command;
 
@@ -139,7 +139,7 @@ fn openssl_verifies(
 fn openssl(arguments: &[&str], input: &[u8]) -> String {
     let mut command = Command::new("openssl");
     command.args(arguments).env("PASSPHRASE", PASSPHRASE);
-    String::from_utf8(filter::run(&mut command, input)).expect("openssl prints text")
+    String::from_utf8(pipe::run(&mut command, input)).expect("openssl prints text")
 }
 
 const PASSPHRASE: &str = "a long passphrase for tests";
@@ -208,7 +208,7 @@ fn openssl_opens_an_exported_signing_key_and_finds_the_announced_public_key_in_i
         let mut public = Command::new("openssl");
         public.args(["pkey", "-pubout", "-outform", "DER"]);
         assert_eq!(
-            filter::run(&mut public, opened.as_bytes()),
+            pipe::run(&mut public, opened.as_bytes()),
             key.public_key,
             "{algorithm:?}"
         );

@@ -8,7 +8,7 @@ use std::time::Duration;
 use e2e::rig::{Rig, example};
 use testbed::provision::certificates::{Authority, Subject};
 
-use super::support::programs::{program, run};
+use super::support::binaries::{program, run};
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// The file names of a member's certificate and private key.

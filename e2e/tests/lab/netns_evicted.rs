@@ -7,8 +7,8 @@ use crds::key_server_config::KeyServerConfig;
 use e2e::rig::resources::text_of;
 use e2e::rig::{Rig, example};
 
+use super::support::binaries::{program, run};
 use super::support::eviction::{LIMIT, assert_cut_off};
-use super::support::programs::{program, run};
 
 #[test]
 #[ignore = "needs root"]

@@ -10,8 +10,8 @@ use e2e::rig::{Rig, example};
 use e2e::traffic::CANARY;
 use testbed::namespace;
 
+use super::support::binaries;
 use super::support::host::{Host, at, run};
-use super::support::programs;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -129,6 +129,6 @@ fn a_member_whose_interface_becomes_a_bridge_port_drops_and_names_the_bridge() {
     check
         .args(["netns", "exec", &node.namespace])
         .arg(&node.program);
-    let (code, text) = programs::run(check.args(["check", "--config"]).arg(&node.configuration));
+    let (code, text) = binaries::run(check.args(["check", "--config"]).arg(&node.configuration));
     assert!(code != 0 && text.contains("name `br0` instead"), "{text}");
 }

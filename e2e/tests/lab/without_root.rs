@@ -11,7 +11,7 @@ use std::process::Command;
 use e2e::rig::example;
 use tempfile::TempDir;
 
-use crate::support::programs::{program, run};
+use crate::support::binaries::{program, run};
 
 const USER: u32 = 65_534;
 

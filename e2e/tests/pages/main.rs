@@ -4,4 +4,4 @@
 mod compatibility;
 mod conformance_page;
 mod documentation;
-mod saved_files;
+mod file_encodings;

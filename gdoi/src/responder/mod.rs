@@ -6,10 +6,10 @@
 //! caller provides it, so the caller can commit its state first.
 
 mod association;
+mod auth;
 mod config;
 mod event;
 mod main_mode;
-mod proof;
 mod pull;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

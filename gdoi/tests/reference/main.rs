@@ -4,8 +4,8 @@
 mod key_server;
 mod member;
 mod network;
-mod odd;
 mod peer;
+mod quirks;
 
 use test_support::gdoi::group;
 

@@ -7,9 +7,9 @@ pub mod authentication;
 pub(crate) mod cookie;
 pub mod datagram;
 pub mod delivery;
-pub(crate) mod download;
 pub mod encrypted;
 pub mod identity;
+pub(crate) mod key_download;
 pub(crate) mod key_schedule;
 #[cfg(test)]
 mod known_answers;

@@ -2,7 +2,7 @@
 //! before any of it is returned.
 
 use crate::exchange::delivery::{InbandRekey, read_deletes};
-use crate::exchange::download;
+use crate::exchange::key_download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier, Mismatch};
@@ -41,7 +41,7 @@ pub(super) fn read(
     let default_key = schedule
         .key_wrap_key()
         .map_err(|_| "failed to derive the key wrap key")?;
-    rekey.data = download::data_keys(&gsa, &keys, &default_key)?;
+    rekey.data = key_download::data_keys(&gsa, &keys, &default_key)?;
     rekey.rekey = rekey_key(&gsa, &keys, &default_key)?.0;
     rekey.gsa = Some(gsa);
     Ok(rekey)

@@ -7,14 +7,14 @@
 
 mod authentication;
 mod config;
-#[cfg(debug_assertions)]
-mod dissection;
 mod error;
 mod established;
 mod event;
 mod inband;
-mod opening;
+#[cfg(debug_assertions)]
+mod key_export;
 mod registration;
+mod sa_init;
 mod state;
 
 use std::collections::VecDeque;
@@ -23,10 +23,10 @@ use std::time::Instant;
 
 pub use crate::exchange::delivery::{InbandRekey, Refusal, Registration};
 pub use config::{Config, NatTraversal, Purpose, RegistrationParameters};
-#[cfg(debug_assertions)]
-pub use dissection::DissectorKeys;
 pub use error::InitiatorError;
 pub use event::Event;
+#[cfg(debug_assertions)]
+pub use key_export::DissectorKeys;
 
 use crate::exchange::Turn;
 use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker, without_marker};

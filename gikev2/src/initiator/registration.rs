@@ -2,7 +2,7 @@
 //! unwrapped before any are returned.
 
 use crate::Secret;
-use crate::exchange::download;
+use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier, Mismatch};
 use crate::keys::tree::WorkingKeyPath;
@@ -32,7 +32,8 @@ pub(super) fn unwrap_registration(
     policy::check(&gsa, &answer.notifies, Carrier::Registration).map_err(InitiatorError::Keys)?;
     let underivable = |_| InitiatorError::Keys("failed to derive keys from SK_d");
     let default_key = schedule.key_wrap_key().map_err(underivable)?;
-    let data = download::data_keys(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
+    let data =
+        key_download::data_keys(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
     let (rekey, working_key_path) =
         rekey_key(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
     let (auth_key, sender_ids) = match download.member() {
@@ -80,7 +81,7 @@ pub(super) fn rekey_key(
     let found = WorkingKeyPath::default()
         .follow(default_key, &bag.sa_keys, download.wrap_keys())
         .map_err(|_| "the Rekey SA's key cannot be unwrapped")?;
-    download::rekey_keys(policy, &found.key)?;
+    key_download::rekey_keys(policy, &found.key)?;
     let path = found.path.unwrap_or_default();
     Ok((Some((policy.spi, found.key)), path))
 }

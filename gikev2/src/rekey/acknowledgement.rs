@@ -9,13 +9,13 @@
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
-use super::proven::{self, Kind, Proven, ProvenError};
+use super::mac_message::{self, Kind, Proven, ProvenError};
 
 /// Length of a registration ID in bytes.
 const REGISTRATION_ID_LENGTH: usize = 8;
 
 /// Fixed length of an acknowledgement in bytes.
-pub const ACKNOWLEDGEMENT_LENGTH: usize = proven::length(REGISTRATION_ID_LENGTH);
+pub const ACKNOWLEDGEMENT_LENGTH: usize = mac_message::length(REGISTRATION_ID_LENGTH);
 
 const KIND: Kind = Kind {
     exchange: ExchangeType::GETVPN_REKEY_ACK,
@@ -47,7 +47,7 @@ pub fn build(
     registration_id: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    proven::build(KIND, spi, message_id, &registration_id.to_be_bytes(), key)
+    mac_message::build(KIND, spi, message_id, &registration_id.to_be_bytes(), key)
 }
 
 /// Parses an acknowledgement, without the non-ESP marker.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::Secret;
 use crate::crypto::public_key::PublicKey;
 use crate::exchange::delivery::{Deletes, InbandRekey, Registration, read_deletes};
-use crate::exchange::download;
+use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier, Mismatch};
 use crate::keys::tree::WorkingKeyPath;
@@ -63,7 +63,7 @@ pub(super) fn registered_rekey_sa(
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
     let auth_key = fitting_key(auth_key, algorithm)
         .ok_or("AUTH_KEY does not match the signature algorithm")?;
-    let keys = download::rekey_keys(policy, material)?;
+    let keys = key_download::rekey_keys(policy, material)?;
     let expires = expiry(now, policy).ok_or("no lifetime")?;
     let first = policy.initial_message_id.unwrap_or(0);
     let next_auth_key = announced_key(&registration.gsa, algorithm)?;
@@ -102,7 +102,7 @@ pub(super) fn inband_rekey_sa(
     if current.spi == policy.spi {
         return Err("the new Rekey SA has the SPI of the old one");
     }
-    let keys = download::rekey_keys(policy, material)?;
+    let keys = key_download::rekey_keys(policy, material)?;
     let algorithm = current.algorithm_identifier.clone();
     let auth_key = current.auth_key.clone();
     let expires = expiry(now, policy).unwrap_or(now + LONGEST_LIFE);
@@ -155,7 +155,8 @@ pub(super) fn read(
     };
     check_rules(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
     let default_key = sa.keys.key_wrap();
-    content.data = download::data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
+    content.data =
+        key_download::data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
     if let Some(auth_key) = keys.member().and_then(|bag| bag.auth_key.as_deref()) {
         let key = fitting_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
             "the new AUTH_KEY does not match the signature algorithm",
@@ -168,7 +169,7 @@ pub(super) fn read(
         let found = path
             .follow(default_key, &bag.sa_keys, keys.wrap_keys())
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
-        let new_keys = download::rekey_keys(policy, &found.key).map_err(RekeyError::Content)?;
+        let new_keys = key_download::rekey_keys(policy, &found.key).map_err(RekeyError::Content)?;
         let auth_key = content
             .auth_key
             .clone()

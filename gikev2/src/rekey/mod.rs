@@ -9,16 +9,16 @@
 pub mod acknowledgement;
 pub(crate) mod content;
 mod error;
-mod incomplete;
 pub mod key_tree;
-mod proven;
+mod mac_message;
+mod reassembly;
 pub mod receiver;
 mod rekey_sa;
 pub mod sender;
 pub mod time;
 
 pub use error::RekeyError;
-pub use proven::ProvenError;
+pub use mac_message::ProvenError;
 
 /// Message ID (and GDOI sequence number) of the message that deletes a Rekey SA after a cold start
 /// of the key servers.

@@ -12,7 +12,7 @@ use crate::wire::payload::Chain;
 use crate::wire::{Header, Message, Protected, RekeySpi};
 
 use super::RekeyError;
-use super::incomplete::{Incomplete, Opening};
+use super::reassembly::{Incomplete, Opening};
 
 /// Minimum interval between acknowledgements of the same message.
 const ACKNOWLEDGEMENT_PAUSE: Duration = Duration::from_millis(50);
@@ -249,7 +249,7 @@ mod tests {
     use crate::crypto::signature::SignatureAlgorithm;
     use crate::exchange::encrypted::seal_fragment;
     use crate::exchange::reassembly::MAXIMUM_OCTETS;
-    use crate::rekey::incomplete::MOST_SETS;
+    use crate::rekey::reassembly::MOST_SETS;
     use crate::wire::fragment::FragmentNumber;
     use crate::wire::{EncryptionId, ExchangeType, Flags, Header, PayloadType};
 

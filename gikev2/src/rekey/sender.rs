@@ -13,8 +13,8 @@ use super::RESET_MESSAGE_ID;
 use crate::Secret;
 use crate::crypto::digest::sha256;
 use crate::crypto::signature::Signer;
-use crate::exchange::download;
 use crate::exchange::encrypted::authenticated_octets;
+use crate::exchange::key_download;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
 use crate::keys::wrap::WrapError;
@@ -150,7 +150,7 @@ fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownloa
     let rekey = match &update.rekey {
         None => None,
         Some((spi, NewRekeyKey::Plain(key))) => {
-            Some((*spi, vec![download::wrapped(default_key, 0, key)?]))
+            Some((*spi, vec![key_download::wrapped(default_key, 0, key)?]))
         }
         Some((spi, NewRekeyKey::Wrapped(keys))) => Some((*spi, keys.clone())),
     };
@@ -159,7 +159,7 @@ fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownloa
         auth_key: update.auth_key.map(<[u8]>::to_vec),
         ..MemberKeyBag::default()
     };
-    download::key_download(default_key, rekey, update.data.iter().copied(), member)
+    key_download::key_download(default_key, rekey, update.data.iter().copied(), member)
 }
 
 /// Signs `A | P` with the signature field zeroed, then writes the signature into that field

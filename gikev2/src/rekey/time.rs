@@ -20,7 +20,7 @@
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
 
-use super::proven::{self, Kind, Proven, ProvenError};
+use super::mac_message::{self, Kind, Proven, ProvenError};
 
 /// Combined length in bytes of the registration ID, nonce and pseudotime.
 const CONTENT_LENGTH: usize = 24;
@@ -72,7 +72,7 @@ pub(super) fn ask(
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
     let content = content(registration_id, nonce, estimate_ms);
-    proven::build(QUESTION, spi, 0, &content, key)
+    mac_message::build(QUESTION, spi, 0, &content, key)
 }
 
 /// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id`
@@ -86,7 +86,7 @@ pub(super) fn check(
 ) -> Result<Vec<u8>, WriteError> {
     let content = content(registration_id, nonce, 0);
     let marked = next_message_id.saturating_add(1);
-    proven::build(QUESTION, spi, marked, &content, key)
+    mac_message::build(QUESTION, spi, marked, &content, key)
 }
 
 /// Parses the response to the registration check with `nonce`. Returns `None` for any other
@@ -150,7 +150,7 @@ impl Question {
     /// Never fails in practice. The `Result` comes from the encoder.
     pub fn answer(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
         let content = content(self.registration_id, self.nonce, pseudotime_ms);
-        proven::build(ANSWER, self.message.spi, 0, &content, key)
+        mac_message::build(ANSWER, self.message.spi, 0, &content, key)
     }
 }
 

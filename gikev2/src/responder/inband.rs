@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::Entropy;
 use crate::Secret;
-use crate::exchange::download;
+use crate::exchange::key_download;
 use crate::exchange::policy::{self, Carrier};
 use crate::keys::wrap::WrapError;
 use crate::wire::{
@@ -106,8 +106,8 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
     let rekey = match (gsa.rekey(), rekey) {
         (None, None) => None,
         (Some(policy), Some((spi, key))) if policy.spi == *spi => {
-            download::rekey_keys(policy, key).map_err(InbandError::Content)?;
-            let sa_key = download::wrapped(&default_key, 0, key).map_err(encoding)?;
+            key_download::rekey_keys(policy, key).map_err(InbandError::Content)?;
+            let sa_key = key_download::wrapped(&default_key, 0, key).map_err(encoding)?;
             Some((*spi, vec![sa_key]))
         }
         _ => {
@@ -117,9 +117,9 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
         }
     };
     let data = data.iter().map(|(spi, key)| (*spi, key));
-    let keys = download::key_download(&default_key, rekey, data, MemberKeyBag::default())
+    let keys = key_download::key_download(&default_key, rekey, data, MemberKeyBag::default())
         .map_err(encoding)?;
-    download::data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
+    key_download::data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
     let policy = sa.peer.policy(gsa.clone());
     Ok(vec![policy, Payload::KeyDownload(keys)])
 }

@@ -20,10 +20,10 @@ mod ike_sa;
 mod inband;
 mod informational;
 mod intermediate;
-mod opening;
 pub mod peers;
 mod protected;
 mod registration;
+mod sa_init;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;

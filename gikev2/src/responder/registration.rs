@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use crate::exchange::download::{key_download, wrapped};
+use crate::exchange::key_download::{key_download, wrapped};
 use crate::exchange::payloads::Payloads;
 use crate::keys::wrap::WrapError;
 use crate::wire::idg::names_a_group;

@@ -2,12 +2,12 @@
 //! initiator and responder.
 
 mod algorithms;
-mod authorities;
+mod ca_constraints;
 mod certificates;
 mod dialogues;
 mod key_wrap;
 mod known_answers;
-mod own_certificate;
+mod local_certificate;
 mod parsers;
 mod signatures;
 

@@ -15,11 +15,11 @@ use runtime::lock;
 use tokio::sync::mpsc;
 
 use super::aead::Provider;
-use super::diversion::Diversion;
 use super::events::{IkeDatagram, UnknownSpi};
-use super::files::Files;
-use super::path_reports::PathReports;
+use super::fds::Files;
+use super::pmtu_reports::PathReports;
 use super::receiving::Receiver;
+use super::rx_fast_path::Diversion;
 use super::sending::Sender;
 use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;

@@ -8,17 +8,17 @@ mod aead;
 mod busy_poll;
 mod config;
 mod delivery;
-mod diversion;
 mod events;
-mod files;
+mod fds;
 mod filter;
 mod handle;
 mod link;
-mod path_reports;
+mod next_hop_cache;
+mod pmtu_reports;
 mod receiving;
+mod rx_fast_path;
 mod sending;
 mod shared;
-mod shortcuts;
 mod sockets;
 mod steering;
 mod sys;
@@ -26,12 +26,12 @@ mod wire;
 
 pub use aead::Provider;
 pub use config::{Config, StartError};
-pub(crate) use diversion::remove as remove_diversion;
 pub use events::{IkeDatagram, UnknownSpi};
-pub use files::Files;
+pub use fds::Files;
 pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
+pub(crate) use rx_fast_path::remove as remove_diversion;
 pub use shared::MulticastCopies;
 pub(crate) use sys::{join_source, send_ike};
 

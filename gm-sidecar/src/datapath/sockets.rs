@@ -14,7 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{Config, StartError};
 use super::steering::Source;
 use super::{steering, sys};
-use crate::guard::diversion_mark;
+use crate::firewall::diversion_mark;
 
 /// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
 /// sleeps.

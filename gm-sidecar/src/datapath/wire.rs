@@ -11,8 +11,8 @@ use gm_core::ip::Family;
 use gm_core::ip::virtio;
 use gm_core::sad::{Carrier, Route, Sent};
 
+use super::next_hop_cache::Shortcuts;
 use super::shared::Shared;
-use super::shortcuts::Shortcuts;
 use super::sockets::Sockets;
 use super::sys::{self, Marks};
 

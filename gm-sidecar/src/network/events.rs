@@ -90,13 +90,13 @@ fn is_news(received: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::own_network::{in_own_network, ip};
+    use crate::test_netns::{in_own_network, ip};
 
     #[test]
     #[ignore = "needs root"]
     fn every_change_that_matters_is_told_and_nothing_else() {
         in_own_network(|| {
-            let runtime = crate::own_network::runtime();
+            let runtime = crate::test_netns::runtime();
             runtime.block_on(async {
                 ip("link add eth0 type veth peer name far");
                 ip("link set far up");

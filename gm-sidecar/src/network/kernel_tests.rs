@@ -6,7 +6,7 @@ use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
-use crate::own_network::{in_own_network, ip};
+use crate::test_netns::{in_own_network, ip};
 
 const PROTECT: Treatment = Treatment::Protect {
     outbound: true,
@@ -80,7 +80,7 @@ fn gateway() {
 fn in_network(work: impl AsyncFnOnce(Network, u32) + Send + 'static, scene: fn()) {
     in_own_network(move || {
         scene();
-        let runtime = crate::own_network::runtime();
+        let runtime = crate::test_netns::runtime();
         runtime.block_on(async {
             let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
             let network = Network::open(&config, &protected, "getvpn0").await;
@@ -277,7 +277,7 @@ fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_st
         ip("route add default via 192.0.2.2");
         ip("route add default via 2001:db8::2");
         ip("tuntap add mode tun getvpn0");
-        let runtime = crate::own_network::runtime();
+        let runtime = crate::test_netns::runtime();
         runtime.block_on(async {
             let mut network =
                 Network::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")

@@ -6,7 +6,7 @@
 //! list's order. The firewall handles traffic that routing cannot distinguish. `destination_tables`
 //! merges consecutive destination-only rules into tables.
 
-mod closed;
+mod fail_close;
 mod forwarded_registrations;
 mod transit;
 
@@ -19,8 +19,8 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::ways::Ways;
-use crate::guard::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
+use super::egress_map::Ways;
+use crate::firewall::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
 
 pub(super) const MAIN_TABLE: u32 = 254;
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -214,7 +214,7 @@ impl RoutingPlan {
         wanted
             .routes
             .extend(copies.map(|route| Route { table, ..route }));
-        closed::add_routes(&mut wanted, plan, names, host);
+        fail_close::add_routes(&mut wanted, plan, names, host);
         // Keep only the first route for each destination.
         let mut known = HashSet::new();
         wanted.routes.retain(|route| known.insert(route.place()));
@@ -308,7 +308,7 @@ fn list(
         rules.extend(entry_rules(selector, table, &sources));
     }
     if plan.closed {
-        rules.extend(closed::rules(plan, names, host, family, exactly));
+        rules.extend(fail_close::rules(plan, names, host, family, exactly));
     }
     rules
 }

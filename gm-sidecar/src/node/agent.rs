@@ -24,7 +24,7 @@ use super::{feed, member, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
-use crate::netfilter::tracked::Connection;
+use crate::netfilter::tcp_conntrack::Connection;
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].

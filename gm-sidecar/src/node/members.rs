@@ -15,7 +15,7 @@ use super::member::{Member, Supervisor};
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
-use crate::netfilter::tracked::{Connection, Tracked};
+use crate::netfilter::tcp_conntrack::{Connection, Tracked};
 use crate::{messages, open_connections};
 
 /// The members that this agent runs.

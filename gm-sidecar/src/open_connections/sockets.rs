@@ -10,7 +10,7 @@ use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LI
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::netfilter::tracked::Connection;
+use crate::netfilter::tcp_conntrack::Connection;
 use crate::netlink;
 
 /// The TCP sockets of a pod.

@@ -8,12 +8,12 @@
 
 mod enrolment;
 pub(crate) mod feed;
+mod handover;
+#[cfg(test)]
+mod mock_operator;
 pub mod operator;
 pub mod probe;
-#[cfg(test)]
-mod stand_in;
 mod state;
-mod succession;
 mod trust;
 
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ use runtime::shutdown::{Shutdown, Trigger};
 
 use crate::config::{FailureMode, NetworkConfig};
 use crate::control::client;
-use crate::guard::{Guard, GuardError, raw_sockets};
+use crate::firewall::{Guard, GuardError, raw_sockets};
 use crate::metrics::LatestReport;
 use crate::network::remove_left_behind;
 use crate::or_never;
@@ -255,7 +255,7 @@ pub async fn run(
         }
     };
     let mut options = match surroundings.on_node {
-        Some(_) => succession::arrange(&surroundings, &first.config, trigger.clone())?,
+        Some(_) => handover::arrange(&surroundings, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
     options.open_until = match is_joining && tables.sends_unencrypted() {

@@ -311,8 +311,8 @@ mod tests {
     use axum::Router;
 
     use super::*;
-    use crate::own_network::{in_own_network, ip, runtime};
-    use crate::pod::stand_in;
+    use crate::pod::mock_operator;
+    use crate::test_netns::{in_own_network, ip, runtime};
 
     #[tokio::test]
     async fn whoever_asks_hears_when_the_endpoint_has_moved() {
@@ -334,7 +334,7 @@ mod tests {
     async fn nobody_gets_the_token_whose_authority_is_not_the_one_that_the_pod_was_made_for() {
         let directory = tempfile::tempdir().expect("temporary directory");
         let router = Router::new().fallback(async || "7");
-        let fingerprint = stand_in::start(directory.path(), router).await;
+        let fingerprint = mock_operator::start(directory.path(), router).await;
         let ask = async |name: &str, authority: &str| {
             let trust = Trust {
                 name: Some(name.to_owned()).filter(|name| !name.is_empty()),
@@ -371,7 +371,7 @@ mod tests {
                     let told = headers.get(NEXT_HOPS).and_then(|told| told.to_str().ok());
                     serde_json::json!(told).to_string()
                 });
-                stand_in::start(directory.path(), router).await;
+                mock_operator::start(directory.path(), router).await;
                 let operator = Operator::new(directory.path(), 0, Trust::default());
                 let told = operator.post::<String>("/", &(), Duration::ZERO).await;
                 assert_eq!(told.expect("an answer").as_deref(), Some("10.0.0.148"));

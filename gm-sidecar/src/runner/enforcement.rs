@@ -12,7 +12,7 @@ use runtime::health::Health;
 use runtime::{clock, tell};
 
 use crate::control::report::GuardReport;
-use crate::guard::{
+use crate::firewall::{
     Change, ClearSources, Guard, has_legacy_nat, is_bypass, is_drop, is_exposure, is_remembered,
     is_unmatched, keep_addresses,
 };

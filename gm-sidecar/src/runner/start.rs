@@ -15,12 +15,12 @@ use tokio::sync::mpsc;
 
 use super::drops::Drops;
 use super::enforcement::Enforcement;
-use super::journal::Journal;
-use super::looking::KernelNews;
+use super::event_log::Journal;
+use super::monitoring::KernelNews;
 use super::{Handover, Inputs, RunOptions, Runner};
 use crate::config::{Config, ConfigError, FailureMode, Remains};
 use crate::datapath::{self, Files, Handle, StartError};
-use crate::guard::{Guard, GuardError, raw_sockets};
+use crate::firewall::{Guard, GuardError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
 use crate::{control, credentials, messages, metrics, network_policies, privileges};

@@ -12,7 +12,7 @@ use gm_core::feed::{Change, Target};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::netfilter::connections::{self, Packets};
+use crate::netfilter::conntrack::{self, Packets};
 
 /// Deletes the conntrack entries that `changes` have made stale.
 pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
@@ -45,7 +45,7 @@ pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
             None => !reply.seen && reply.source == sent.destination,
         })
     };
-    match connections::forget(|sent, reply| is_stale(sent, reply) == Some(true)) {
+    match conntrack::forget(|sent, reply| is_stale(sent, reply) == Some(true)) {
         Ok(0) => {}
         Ok(count) => tracing::info!(count, "deleted stale conntrack entries of changed Services"),
         Err(error) => {

@@ -17,7 +17,7 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
-use crate::guard::{LINK_CONTROL, selector_match, transport_match, words};
+use crate::firewall::{LINK_CONTROL, selector_match, transport_match, words};
 use crate::netfilter::elements::Writer;
 
 /// Maximum number of elements in each flow set.

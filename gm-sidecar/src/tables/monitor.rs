@@ -15,7 +15,7 @@ use super::flows::Reader;
 use super::probes::ProbeSocket;
 use super::{State, Tables};
 use crate::agent_api::{self, Request};
-use crate::netfilter::tracked::Connection;
+use crate::netfilter::tcp_conntrack::Connection;
 use crate::open_connections::{self, Sockets};
 use crate::or_never;
 

@@ -15,7 +15,7 @@ use gm_core::feed::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
 use gm_core::ip::Family;
 
 use super::flows::{self, Rules};
-use crate::guard::{
+use crate::firewall::{
     GuardError, LINK_CONTROL, ROSTER_MARK, TableFamily, commit, has_table, remove_table,
     selector_match, words,
 };

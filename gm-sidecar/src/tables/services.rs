@@ -19,7 +19,7 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::connections;
-use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
+use crate::firewall::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
 use crate::netfilter::elements::{Batch, Field, Value, Writer};
 
 /// Maximum number of random draws when picking an endpoint. Each draw succeeds with probability

@@ -13,8 +13,8 @@ use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
-use crate::guard::{commit, list};
-use crate::own_network::{in_own_network, ip};
+use crate::firewall::{commit, list};
+use crate::test_netns::{in_own_network, ip};
 
 const GROUP: u32 = 7;
 const CONFIG: &str = "name: pod
@@ -126,7 +126,7 @@ fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize>
 
 /// Returns the table's handle, which changes when the table is replaced.
 fn handle() -> String {
-    let output = crate::guard::nft(&["-a", "list", "table", "inet", &services::name("pod")], "");
+    let output = crate::firewall::nft(&["-a", "list", "table", "inet", &services::name("pod")], "");
     let text = String::from_utf8(output.expect("listed").stdout).expect("text");
     text.lines().next().expect("a line").to_owned()
 }

@@ -2,11 +2,11 @@
 //! first, outlives the process and is fully removed by `cleanup`. Requires root.
 
 mod check;
-mod keeping_closed;
+mod fail_close;
+mod host_changes;
 mod local_interface;
 mod namespace;
 mod source_specific;
-mod surroundings;
 mod traces;
 
 use std::time::Duration;

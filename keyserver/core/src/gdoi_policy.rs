@@ -14,11 +14,11 @@ use gikev2::wire::{RekeySpi, TrafficSelector};
 use crate::group_policy::{self, KeyOfGroup, PORT, seconds_up, short_seconds};
 use crate::keying_material;
 use crate::log_time::LogTime;
-use crate::policy_terms;
 use crate::state::group::Group;
 use crate::state::rekey_sa::RekeySa;
 use crate::state::signing_key;
 use crate::state::spi::RekeySaSpi;
+use crate::wire_policy;
 
 /// A GDOI group policy and the matching Key Download payload.
 #[derive(Default)]
@@ -91,7 +91,7 @@ impl Told {
         let family = if address.is_ipv4() { 4 } else { 6 };
         self.policy.kek = Some(KekPolicy {
             // Leave the source address unspecified, because it changes after a failover.
-            source: Endpoint::single(policy_terms::unspecified(family), PORT),
+            source: Endpoint::single(wire_policy::unspecified(family), PORT),
             destination: Endpoint::single(address, port),
             spi: kek_spi(sa.spi),
             key_length: AesKeyLength::Aes256,
@@ -112,7 +112,7 @@ impl Told {
     /// Adds a traffic key.
     pub fn add_tek(&mut self, entry: &KeyOfGroup<'_>, direction: policy::Direction, time: LogTime) {
         let policy = &entry.association.policy;
-        let (source, destination) = policy_terms::selectors(policy, entry.family);
+        let (source, destination) = wire_policy::selectors(policy, entry.family);
         let endpoint = |selector: &TrafficSelector| Endpoint {
             addresses: selector.addresses,
             port: Some(selector.ports.start)

@@ -10,9 +10,9 @@ use gikev2::wire::{
 };
 
 use crate::log_time::LogTime;
-use crate::policy_terms;
 use crate::state::rekey_sa::RekeySa;
 use crate::state::traffic_key::{Association, Associations, TrafficKey};
+use crate::wire_policy;
 
 /// Key wrap algorithm of all Rekey SAs, the same as for IKE SAs. No supported cipher has a longer
 /// key (RFC 9838 §3.1).
@@ -55,8 +55,8 @@ pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<Key
 /// Builds the GSA policy of a traffic key at `time`.
 pub fn data_policy(entry: &KeyOfGroup<'_>, time: LogTime) -> SaPolicy {
     let policy = &entry.association.policy;
-    let (source, destination) = policy_terms::selectors(policy, entry.family);
-    let transforms = policy_terms::data_transforms(policy.encryption).to_vec();
+    let (source, destination) = wire_policy::selectors(policy, entry.family);
+    let transforms = wire_policy::data_transforms(policy.encryption).to_vec();
     let mut data = DataSaPolicy::esp(entry.key.spi.into(), source, destination, transforms);
     data.lifetime_seconds = Some(seconds_up(entry.key.gone().millis_since(time)));
     data.activation_delay_ms = Some(saturating(entry.key.activates.millis_since(time)));
@@ -88,7 +88,7 @@ pub(crate) fn rekey_transforms() -> [Transform; 2] {
 pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
     match &group.rekey.transport {
         RekeyTransport::Multicast { address, port, .. } => (*address, *port),
-        RekeyTransport::Unicast => (policy_terms::unspecified(4), PORT),
+        RekeyTransport::Unicast => (wire_policy::unspecified(4), PORT),
     }
 }
 
@@ -151,7 +151,7 @@ pub struct GroupWide<'a> {
 /// Builds the group-wide policy of a GSA payload.
 pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
     let policy = content.policy;
-    let span_ms = policy_terms::span_ms(&policy.rekey, content.transport);
+    let span_ms = wire_policy::span_ms(&policy.rekey, content.transport);
     GroupWidePolicy {
         activation_delay_seconds: Some(short_seconds(policy.activation_delay_ms)),
         deactivation_delay_seconds: Some(short_seconds(policy.deactivation_delay_ms)),
@@ -159,7 +159,7 @@ pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
         pseudotime_ms: Some(content.pseudotime_ms),
         access_list: content
             .complete
-            .then(|| policy_terms::access_list(policy, content.associations)),
+            .then(|| wire_policy::access_list(policy, content.associations)),
         direction: content.complete.then_some(match policy.direction {
             policy::Direction::Both => Direction::Both,
             policy::Direction::ReceiveOnly => Direction::ReceiveOnly,
@@ -209,7 +209,7 @@ mod tests {
         ];
         let mut transforms: Vec<Transform> = ciphers
             .into_iter()
-            .flat_map(policy_terms::data_transforms)
+            .flat_map(wire_policy::data_transforms)
             .collect();
         let sa = RekeySa {
             spi: crate::state::spi::RekeySaSpi([1; 16]),

@@ -15,19 +15,19 @@
 //! * [`leadership`] selects the preferred primary.
 
 pub mod audit;
-pub mod cooperation;
 pub mod error;
 pub mod gdoi_policy;
 pub mod group_policy;
 pub mod identity;
 mod ike_proposal;
 pub mod keying_material;
+pub mod leadership;
 pub mod log_time;
 pub mod outcome;
-pub mod policy_terms;
 pub mod registration;
 pub mod rekey;
 pub mod secret;
 pub mod server;
 mod snapshot;
 pub mod state;
+pub mod wire_policy;

@@ -19,9 +19,9 @@ use crate::ike_proposal::ike_proposal;
 use crate::keying_material;
 use crate::log_time::LogTime;
 use crate::outcome::{Outcome, Refused};
-use crate::policy_terms;
 use crate::rekey::signing;
 use crate::state::group::Group;
+use crate::wire_policy;
 
 /// Checks whether an authenticated G-IKEv2 member may join the group.
 ///
@@ -253,7 +253,7 @@ fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
     if associations().any(|it| matches!(it.anti_replay, AntiReplay::TimeBased { .. })) {
         return Err(RefusalCause::AntiReplay);
     }
-    if !associations().all(policy_terms::has_exact_selectors) {
+    if !associations().all(wire_policy::has_exact_selectors) {
         return Err(RefusalCause::Rules);
     }
     match policy.rekey.transport {
@@ -283,7 +283,7 @@ fn covers(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
 }
 
 fn can_encrypt(proposal: &Proposal, encryption: EspEncryption) -> bool {
-    let [cipher, numbers] = policy_terms::data_transforms(encryption);
+    let [cipher, numbers] = wire_policy::data_transforms(encryption);
     has(proposal, &cipher) && allows(proposal, &numbers)
 }
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use runtime::file_watcher::{PERIOD, Watched};
 use runtime::tls::{self, TlsFiles};
-use runtime::watched::{PERIOD, Watched};
 use tokio::sync::{mpsc, watch};
 
 use super::ProcessError;

@@ -3,7 +3,7 @@
 mod check;
 mod credentials;
 mod readiness;
-mod roster;
+mod reload;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use runtime::exit;
+use runtime::file_watcher::Watched;
 use runtime::health::Health;
 use runtime::shutdown::{Shutdown, Trigger};
 use runtime::tell;
 use runtime::tls::TlsError;
 use runtime::vm_generation::VmGeneration;
-use runtime::watched::Watched;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -186,7 +186,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     tasks.spawn(readiness::watch(health.clone(), role, waiting));
     // The two file watchers never finish, so shutdown does not wait for them.
     let mut watchers = JoinSet::new();
-    watchers.spawn(roster::follow(
+    watchers.spawn(reload::follow(
         path.to_owned(),
         environment,
         watched,

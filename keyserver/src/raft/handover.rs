@@ -1,12 +1,12 @@
 //! Raft leadership transfer.
 
-use keyserver_core::cooperation;
+use keyserver_core::leadership;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
 use super::handles::Links;
+use super::leader_priority::survey;
 use super::state_machine::Application;
-use super::succession::survey;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};
 
 impl<A: Application> Links<A> {
@@ -27,7 +27,7 @@ impl<A: Application> Links<A> {
             for server in &mut servers {
                 server.voter |= needs_vote;
             }
-            (cooperation::successor(&servers, metrics.id)?, needs_vote)
+            (leadership::successor(&servers, metrics.id)?, needs_vote)
         };
         let transfer = self.transfer(id, needs_vote);
         tokio::time::timeout(timeout, transfer).await.ok()?

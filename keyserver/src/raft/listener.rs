@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use runtime::places::{Places, Room, Visit};
+use runtime::connection_limiter::{Places, Room, Visit};
 use runtime::tell;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};

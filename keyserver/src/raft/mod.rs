@@ -1,13 +1,14 @@
 //! Raft consensus between key servers: openraft integration, transport and membership management.
 
+mod bootstrap;
 mod cold_start;
 mod consensus;
 mod election;
 mod foreign_peers;
-mod formation;
 mod handles;
 mod handover;
 mod join_requests;
+mod leader_priority;
 mod listener;
 mod membership;
 mod plan;
@@ -18,7 +19,6 @@ mod role_watcher;
 mod roster;
 mod rpc_server;
 pub mod state_machine;
-mod succession;
 pub mod transport;
 mod witnesses;
 

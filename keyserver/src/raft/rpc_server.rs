@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use prometheus_client::metrics::counter::Counter;
 use runtime::lock;
-use runtime::seldom::Seldom;
+use runtime::log_limiter::Seldom;
 use runtime::tell;
 use tokio::sync::watch;
 use zeroize::Zeroizing;

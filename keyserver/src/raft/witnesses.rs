@@ -99,7 +99,7 @@ impl<A: Application> Links<A> {
             let witnesses = voters
                 .iter()
                 .filter(|&&id| if id == own { current } else { is_witness(id) });
-            keyserver_core::cooperation::in_every_majority(witnesses.count(), voters.len())
+            keyserver_core::leadership::in_every_majority(witnesses.count(), voters.len())
         })
     }
 }

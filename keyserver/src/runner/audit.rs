@@ -6,8 +6,8 @@ use std::time::Instant;
 use keyserver_core::audit::AuditEvent;
 use keyserver_core::server::KeyServer;
 use keyserver_core::state::command::{Action, RekeyReason};
+use runtime::log_limiter::Seldom;
 use runtime::message::{Message, Severity};
-use runtime::seldom::Seldom;
 use runtime::tell;
 use runtime::traces::{self, Span};
 

@@ -6,8 +6,8 @@ use keyserver_core::server::Eviction;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
+use super::db_error::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::error::StorageError;
-use super::fault::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::format::{self, DATA, HEADER, Identity, LOG, META, SNAPSHOT, STATE};
 use super::lock::DirectoryLock;
 use super::opening::{create, open_database, read_header, write_header};

@@ -4,8 +4,8 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
+use super::db_error::environment;
 use super::error::StorageError;
-use super::fault::environment;
 
 const NAME: &str = "keyserver.lock";
 

@@ -5,8 +5,8 @@
 //! empty state.
 
 mod database;
+mod db_error;
 mod error;
-mod fault;
 mod format;
 mod lock;
 mod log_store;

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use redb::{Database, ReadableDatabase, TableError};
 
+use super::db_error::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::error::StorageError;
-use super::fault::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::format::{
     self, FORMAT, HEADER, Header, HeaderError, Identity, LOG, PLAIN, SEALED, SNAPSHOT, STATE,
 };

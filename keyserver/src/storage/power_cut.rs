@@ -13,8 +13,8 @@ use openraft::storage::RaftLogStorageExt;
 use redb::StorageBackend;
 
 use super::database::StoreFile;
+use super::db_error::guarded;
 use super::error::StorageError;
-use super::fault::guarded;
 use super::format::Identity;
 use super::lock::DirectoryLock;
 use super::opening::builder;

@@ -16,8 +16,8 @@ use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
 use super::database::{Change, Recovered, StoreFile};
+use super::db_error::{corrupt, environment};
 use super::error::StorageError;
-use super::fault::{corrupt, environment};
 use super::format::{EVICTIONS, Identity, PURGED, VOTE};
 use super::sealing::SealingKey;
 use super::writer::{self, Done, Operation};

@@ -8,7 +8,7 @@ use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
-use runtime::patience::Patience;
+use runtime::api_timeout::Patience;
 use serde::de::DeserializeOwned;
 
 use super::arguments::ClusterArguments;

@@ -64,7 +64,7 @@ pub enum ClusterError {
 /// Returns the API server's error message, or the cause chain of a transport error.
 pub(crate) fn words(error: &kube::Error) -> String {
     match error {
-        kube::Error::Api(status) => crds::answer::words(status),
+        kube::Error::Api(status) => crds::api_status::words(status),
         kube::Error::Service(error) => runtime::causes(error.as_ref()),
         other => runtime::causes(other),
     }

@@ -1,6 +1,6 @@
 //! Table rows and columns for groups, key servers, members and traffic keys.
 
-mod cooperation;
+mod key_server_list;
 
 use crds::admin::client::{Client, ClientError};
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
@@ -21,7 +21,7 @@ use super::key_servers::KeyServers;
 use super::table::{Column, items, span};
 use super::{member, reference};
 
-pub use cooperation::{KEY_SERVERS, key_server_rows, key_server_rows_for};
+pub use key_server_list::{KEY_SERVERS, key_server_rows, key_server_rows_for};
 
 /// The annotation in which `kubectl apply` stores a copy of the object.
 pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";

@@ -9,8 +9,8 @@ use kube::ResourceExt;
 use kube::runtime::controller::Action;
 use operator_core::association::{self, Outcome};
 
-use super::worker::Worker;
-use crate::back_off::about;
+use super::shared_state::Worker;
+use crate::backoff::about;
 use crate::error::Error;
 use crate::group_pods;
 use crate::status::{self, now};

@@ -1,16 +1,16 @@
 //! GetVpnGroup controller: reconciles key servers, Secrets, policy, rekey requests, status and
 //! Events.
 
+mod admin_sync;
 mod admission;
-mod census;
 mod departures;
 mod evictions;
 mod key_server_set;
+mod member_count;
 mod migration;
-mod program;
+mod namespace_evictions;
 #[cfg(test)]
 pub(super) mod tests;
-mod withdrawals;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,17 +35,17 @@ use operator_core::selection::pod_selectors;
 use operator_core::sharing::GroupKey;
 use operator_core::{labels, policy};
 
-use super::worker::{Memory, Worker};
-use crate::back_off::about;
+use super::shared_state::{Memory, Worker};
+use crate::backoff::about;
 use crate::ca_bundle;
 use crate::error::Error;
 use crate::fetch::Namespace;
-use crate::judged::Findings;
 use crate::sharing;
 use crate::status::{self, now};
+use crate::validation_cache::Findings;
+use admin_sync::{Programmed, Wanted};
 use admission::Fault;
 use key_server_set::SetState;
-use program::{Programmed, Wanted};
 
 /// Interval for polling the key servers of an idle group. Key servers do not push their state.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
@@ -149,7 +149,7 @@ impl Reconciliation<'_> {
         };
         let programmed = self.push_policy(judged, wanted, &mut set, memory).await;
         let rows = programmed.rows.as_deref();
-        let members = census::count(&self.worker.context, self.group, rows, memory);
+        let members = member_count::count(&self.worker.context, self.group, rows, memory);
         let observations = &self.worker.observations;
         if observations.put(self.own, self.name, programmed.rows.clone()) {
             let members = sharing::members_of(stores, |group| group == GroupKey::of(self.group));
@@ -286,12 +286,18 @@ impl Reconciliation<'_> {
         // Remove stale groups first. State left by a deleted resource blocks a new group with the
         // same name.
         if let Some(host) = judged.host.filter(|_| !self.is_guest()) {
-            program::remove_foreign_groups(worker, self.own, &host.name_any(), dialled, observed)
-                .await;
+            admin_sync::remove_foreign_groups(
+                worker,
+                self.own,
+                &host.name_any(),
+                dialled,
+                observed,
+            )
+            .await;
         }
         let done = &mut programmed;
         let asked =
-            program::program(worker, self.group, wanted, dialled, observed, memory, done).await;
+            admin_sync::program(worker, self.group, wanted, dialled, observed, memory, done).await;
         if let Err(error) = asked {
             self.retried.get_or_insert(error.to_string());
         }

@@ -24,8 +24,8 @@ use operator_core::selection::{Selectors, belongs};
 use operator_core::sharing::GroupKey;
 use runtime::lock;
 
-use super::worker::Worker;
-use crate::back_off::about;
+use super::shared_state::Worker;
+use crate::backoff::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
@@ -33,7 +33,7 @@ use crate::node_agents::running_nodes;
 use crate::node_agents::running_pods::{is_on_node, join};
 use crate::sharing;
 use crate::status::{self, now};
-use crate::unmarked::Pods;
+use crate::unwatched_pods::Pods;
 
 /// Requeue interval for detecting stale member reports.
 const PERIOD: Duration = Duration::from_secs(300);

@@ -3,13 +3,13 @@
 
 mod association;
 mod group;
-#[cfg(test)]
-mod growth;
 mod member;
 mod protection;
 mod queue;
+#[cfg(test)]
+mod scaling_tests;
+mod shared_state;
 mod triggers;
-mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,17 +21,17 @@ use runtime::shutdown::Shutdown;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::api::Kind;
-use crate::back_off::about;
+use crate::backoff::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
+use crate::kube_requests::Kind;
 use crate::metrics::{KindLabel, OutcomeLabel};
 use crate::serving::Serving;
-use crate::store;
+use crate::watch_store;
 use crate::{ca_bundle, certificate_requests, node_agents};
 use queue::Queues;
-use worker::Worker;
+use shared_state::Worker;
 
 /// Window in which a burst of events for one object, such as pod updates, is merged into a single
 /// reconcile.
@@ -239,7 +239,7 @@ fn pause(error: &Error, back_off: Duration) -> Duration {
 
 /// Hashes an object's kind, namespace and name into its backoff key.
 fn key(kind: &str, object: &impl Kind) -> u64 {
-    store::hash((kind, &object.meta().namespace, &object.meta().name))
+    watch_store::hash((kind, &object.meta().namespace, &object.meta().name))
 }
 
 #[cfg(test)]

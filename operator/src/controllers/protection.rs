@@ -19,13 +19,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::DEBOUNCE;
-use crate::api::{self, Namespaced};
 use crate::apply::Applier;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests::{self, Namespaced};
 use crate::messages::NOT_PROTECTED;
-use crate::store::{Touch, changed_in, news};
+use crate::watch_store::{Touch, changed_in, news};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between periodic passes, needed because no watch event signals that a missing
@@ -162,7 +162,7 @@ fn groups(context: &Context) -> Api<GetVpnGroup> {
 
 async fn patch_group(context: &Context, patch: Option<Value>) -> Result<(), Error> {
     let Some(patch) = patch else { return Ok(()) };
-    let patched = api::merge(&groups(context), GROUP, patch).await;
+    let patched = kube_requests::merge(&groups(context), GROUP, patch).await;
     patched
         .map(drop)
         .doing(|| format!("change `allowedNamespaces` of group {GROUP}"))

@@ -14,8 +14,8 @@ use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::api::Kind;
-use crate::stores::Stores;
+use crate::cluster_cache::Stores;
+use crate::kube_requests::Kind;
 
 /// The receiving end of a queue.
 pub(super) type Receive<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;

@@ -13,13 +13,13 @@ use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 
 use super::queue::Queues;
-use crate::api::Kind;
+use crate::cluster_cache::Stores;
 use crate::context::Context;
+use crate::kube_requests::Kind;
 use crate::node_agents::is_agent;
 use crate::node_agents::running_pods::is_on_node;
 use crate::sharing;
-use crate::store::{self, Objects, Touch};
-use crate::stores::Stores;
+use crate::watch_store::{self, Objects, Touch};
 
 /// Spawns the watch event listeners on `tasks`.
 pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet<()>) {
@@ -49,7 +49,7 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
         queues.groups.push(group.namespace, group.name);
     });
     // A group's `Migrated` condition aggregates those of its GroupMembers.
-    let mut changed = store::changed_in(|it: &GroupMember| it.migration().map(|it| it.from));
+    let mut changed = watch_store::changed_in(|it: &GroupMember| it.migration().map(|it| it.from));
     listeners.listen(stores.members.touched(), move |queues, _, touch| {
         if changed(&touch) && touch.object().migration().is_some() {
             let group = GroupKey::of_member(touch.object());
@@ -127,7 +127,7 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
 fn mark<K: Kind>(object: &K) -> u64 {
     let meta = object.meta();
     let written = (meta.generation, &meta.annotations, &meta.finalizers);
-    store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
+    watch_store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
 }
 
 struct Listeners<'a> {
@@ -140,7 +140,7 @@ impl Listeners<'_> {
     /// Calls `handler` when a user resource changes or is deleted. Status updates come from the
     /// operator itself and are ignored.
     fn users<K: Kind>(&mut self, objects: &Objects<K>, act: fn(&Queues, &Stores, &K)) {
-        let mut changed = store::changed_in(mark::<K>);
+        let mut changed = watch_store::changed_in(mark::<K>);
         self.listen(objects.touched(), move |queues, stores, touch| {
             if changed(&touch) || matches!(touch, Touch::Gone(_)) {
                 act(queues, stores, touch.object());
@@ -171,6 +171,6 @@ impl Listeners<'_> {
             Some(received) => act(&queues, &stores, received),
             None => queues.everything(&stores),
         };
-        self.tasks.spawn(store::listen(receiver, heard));
+        self.tasks.spawn(watch_store::listen(receiver, heard));
     }
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use super::changes::{Changes, TOGETHER, pod_changes};
 use crate::context::Context;
 use crate::sharing;
-use crate::store::{self, Objects};
+use crate::watch_store::{self, Objects};
 
 /// The pod watches for all `bypassPods` selectors. Clones share the same watches.
 #[derive(Clone, Default)]
@@ -109,7 +109,7 @@ impl Watch {
         let mut tasks = JoinSet::new();
         let config = watcher::Config::default().labels(&question.selector);
         let scope = [Some(question.namespace.clone())];
-        let pods: Objects<Pod> = store::watch(client, &scope, &config, &mut tasks);
+        let pods: Objects<Pod> = watch_store::watch(client, &scope, &config, &mut tasks);
         let askers = Arc::new(Mutex::new(askers));
         tasks.spawn(tell(pods.clone(), Arc::clone(&askers), changes.clone()));
         Self {
@@ -129,7 +129,7 @@ async fn tell(pods: Objects<Pod>, askers: Arc<Mutex<BTreeSet<String>>>, changes:
         for namespace in lock(&askers).iter() {
             changes.touch(Some(namespace));
         }
-        store::news(&mut touched, &mut changed).await;
+        watch_store::news(&mut touched, &mut changed).await;
     }
 }
 

@@ -19,10 +19,10 @@ use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use crate::api::Kind;
+use crate::cluster_cache::Stores;
+use crate::kube_requests::Kind;
 use crate::sharing;
-use crate::store::{self, Objects, Touch};
-use crate::stores::Stores;
+use crate::watch_store::{self, Objects, Touch};
 
 /// Delay that merges a burst of changes, such as endpoint updates during a rollout, into one
 /// wake-up.
@@ -208,7 +208,7 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
     let changes = Changes::default();
     let formations_lost = |group: &GetVpnGroup| {
         let key_servers = group.status.as_ref().and_then(|it| it.key_servers.as_ref());
-        store::hash((spec(group), key_servers.map(|it| it.formations_lost)))
+        watch_store::hash((spec(group), key_servers.map(|it| it.formations_lost)))
     };
     listen_in(
         &stores.groups,
@@ -226,7 +226,7 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
         spec,
         with_foreign,
     );
-    let role = |member: &GroupMember| store::hash((spec(member), is_gateway(member)));
+    let role = |member: &GroupMember| watch_store::hash((spec(member), is_gateway(member)));
     // Also notify the group's namespace, because all members of the group subscribe to it.
     listen_in(
         &stores.members,
@@ -239,7 +239,8 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
             own.into_iter().chain([group_namespace(member)]).collect()
         },
     );
-    let steps = store::changed_in(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
+    let steps =
+        watch_store::changed_in(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
     listen(&stores.members, &changes, tasks, steps, settings);
     listen(&stores.pods, &changes, tasks, pod_changes(), pod_scopes);
     listen(&stores.services, &changes, tasks, |_| true, settings);
@@ -275,7 +276,7 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
 fn spec<K: Kind>(object: &K) -> u64 {
     let meta = object.meta();
     let written = (meta.generation, &meta.labels, &meta.annotations);
-    store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
+    watch_store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
 }
 
 fn settings<K: Kind>(object: &K) -> Vec<Scope> {
@@ -297,14 +298,14 @@ fn pod_scopes(pod: &Pod) -> Vec<Scope> {
 /// Returns a filter for Node events that can affect member configurations. It drops heartbeats,
 /// which would constantly wake every member in a large cluster.
 fn node_changes() -> impl FnMut(&Touch<Node>) -> bool + Send {
-    store::changed_in(|node| (place(node), node_sources(node, &|_| false)))
+    watch_store::changed_in(|node| (place(node), node_sources(node, &|_| false)))
 }
 
 /// Returns a filter for Pod events that can affect member configurations. A starting pod updates
 /// its status several times, and each update would otherwise make all members in the namespace
 /// rescan its pods.
 pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
-    store::changed_in(|pod: &Pod| {
+    watch_store::changed_in(|pod: &Pod| {
         let meta = &pod.metadata;
         let written = (&meta.uid, &meta.labels, &meta.annotations);
         let going = (meta.deletion_timestamp.is_some(), has_ended(pod));
@@ -315,7 +316,7 @@ pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
             let all: Vec<&String> = own.chain(of_host).collect();
             (&status.pod_ip, &status.host_ip, all)
         });
-        store::hash((written, going, node, addresses))
+        watch_store::hash((written, going, node, addresses))
     })
 }
 
@@ -328,14 +329,17 @@ fn listen<K: Kind>(
     scopes: fn(&K) -> Vec<Scope>,
 ) {
     let changes = changes.clone();
-    tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
-        Some(touch) if news(&touch) => {
-            let object = touch.object();
-            changes.notify(concerned(object.meta()), scopes(object));
-        }
-        Some(_) => {}
-        None => changes.touch(None),
-    }));
+    tasks.spawn(watch_store::listen(
+        objects.touched(),
+        move |touch| match touch {
+            Some(touch) if news(&touch) => {
+                let object = touch.object();
+                changes.notify(concerned(object.meta()), scopes(object));
+            }
+            Some(_) => {}
+            None => changes.touch(None),
+        },
+    ));
 }
 
 /// Spawns a task that notifies the `affected_namespaces` of an object whenever its `fingerprint`
@@ -349,16 +353,19 @@ fn listen_in<K: Kind>(
     concerned: fn(&Stores, &K) -> BTreeSet<String>,
 ) {
     let (stores, changes) = (stores.clone(), changes.clone());
-    let mut changed = store::changed_in(mark);
-    tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
-        Some(touch) if !changed(&touch) => {}
-        Some(touch) => {
-            for namespace in concerned(&stores, touch.object()) {
-                changes.touch(Some(&namespace));
+    let mut changed = watch_store::changed_in(mark);
+    tasks.spawn(watch_store::listen(
+        objects.touched(),
+        move |touch| match touch {
+            Some(touch) if !changed(&touch) => {}
+            Some(touch) => {
+                for namespace in concerned(&stores, touch.object()) {
+                    changes.touch(Some(&namespace));
+                }
             }
-        }
-        None => changes.touch(None),
-    }));
+            None => changes.touch(None),
+        },
+    ));
 }
 
 /// Returns the object's namespace and all namespaces whose GroupMembers reference a group in that

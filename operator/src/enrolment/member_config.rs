@@ -31,11 +31,11 @@ use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
 use super::changes::{Listeners, Scope};
-use super::surroundings::{around, is_pod, sources_of_node};
+use super::pod_environment::{around, is_pod, sources_of_node};
 use super::{Enrolment, Refused, network_policies};
+use crate::cluster_cache::Stores;
 use crate::context::Context;
-use crate::judged::Judged;
-use crate::stores::Stores;
+use crate::validation_cache::Judged;
 use crate::{group_pods, sharing};
 
 /// The member configuration and the groups of one pod.

@@ -11,10 +11,10 @@ mod feed;
 mod member_config;
 mod network_policies;
 mod node;
+mod pod_environment;
 mod pod_events;
-mod surroundings;
 #[cfg(test)]
-mod table;
+mod threat_model_tests;
 mod tokens;
 
 use std::sync::Arc;
@@ -36,11 +36,11 @@ use operator_core::group_member::pods::is_going;
 use operator_core::injection::OperatorIdentity;
 use operator_core::selection::is_gateway;
 use operator_core::sharing::GroupKey;
-use runtime::seldom::Seldom;
+use runtime::log_limiter::Seldom;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::authority::AuthorityError;
+use crate::ca::AuthorityError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
 use caller::Caller;

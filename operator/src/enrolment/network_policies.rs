@@ -12,8 +12,8 @@ use operator_core::network_policies::{PolicyPod, allowed, depends_on};
 use super::Refused;
 use super::caller::Caller;
 use super::changes::{Listeners, Scope};
+use crate::cluster_cache::Stores;
 use crate::sharing::namespace_labels;
-use crate::stores::Stores;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
 ///

@@ -16,7 +16,7 @@ use operator_core::group_member::pods::{addresses, has_member_on_node, is_going}
 use super::changes::TOGETHER;
 use super::{Enrolment, Refused, caller, log};
 use crate::context::Context;
-use crate::store::{Key, news};
+use crate::watch_store::{Key, news};
 
 /// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const LARGEST_REQUEST: usize = 256 << 10;

@@ -14,9 +14,9 @@ use operator_core::selection::PodLabels;
 use serde_json::Value;
 
 use super::{readiness_gate, ready_nodes};
-use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::kube_requests;
 
 /// Adds the named pods to their groups if their node's agent can run a member for them now. Returns
 /// the names of the pods that could not join.
@@ -35,7 +35,8 @@ pub(crate) async fn join(
     let nodes = ready_nodes(context);
     let mut left = Vec::new();
     for name in names {
-        let found: Option<Pod> = api::read(&context.client, "pod", namespace, &name).await?;
+        let found: Option<Pod> =
+            kube_requests::read(&context.client, "pod", namespace, &name).await?;
         let Some(pod) = found.filter(|pod| labels::role(&pod.metadata).is_none()) else {
             continue;
         };

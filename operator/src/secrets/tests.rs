@@ -6,8 +6,8 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::*;
-use crate::api_server::ApiServer;
-use crate::samples::group;
+use crate::fake_api_server::ApiServer;
+use crate::fixtures::group;
 
 fn defaults() -> Defaults {
     Defaults {

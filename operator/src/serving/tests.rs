@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use super::*;
-use crate::api_server::ApiServer;
+use crate::fake_api_server::ApiServer;
 use crate::threat_model;
 
 const SECTION: &str = "## Whom the webhook answers";

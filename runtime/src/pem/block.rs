@@ -4,7 +4,7 @@ use rustls_pki_types::pem::{PemObject, SectionKind};
 use zeroize::Zeroizing;
 
 use super::PemError;
-use super::binary::content;
+use super::der_detection::content;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";

@@ -6,7 +6,7 @@
 //! with more connections yields to an address with fewer. Buffered request bytes are limited across
 //! all connections in the same way.
 
-mod arriving;
+mod request_body;
 #[cfg(test)]
 mod tests;
 
@@ -29,7 +29,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::clock;
-use crate::places::{Places, Room, Visit};
+use crate::connection_limiter::{Places, Room, Visit};
 use crate::shutdown::Shutdown;
 
 /// Default time for a client to send its request headers, for endpoints whose clients do not pool
@@ -171,7 +171,7 @@ async fn answer(
     let last_from = clock::now() + endpoint.longest_connection;
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller.clone());
-        let under_way = arriving::Request::new(Arc::clone(&places), Arc::clone(&visit));
+        let under_way = request_body::Request::new(Arc::clone(&places), Arc::clone(&visit));
         let answer = router.call(request.map(|body| under_way.body(body)));
         async move {
             let mut answer = answer.await;

@@ -15,7 +15,7 @@ use tokio_rustls::server::TlsStream;
 use super::http;
 pub use super::http::{Caller, Endpoint, LONGEST_PAUSE};
 use crate::clock;
-use crate::seldom::Seldom;
+use crate::log_limiter::Seldom;
 use crate::shutdown::Shutdown;
 
 /// Maximum duration of a TLS handshake.

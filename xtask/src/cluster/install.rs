@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use e2e_cluster::kubectl;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 use crate::{images, root, workspace};
 

@@ -150,7 +150,7 @@ pub(super) fn numbers(text: &str) -> Option<Vec<u16>> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

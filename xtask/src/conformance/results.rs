@@ -90,7 +90,7 @@ pub(super) fn read() -> Result<Results> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

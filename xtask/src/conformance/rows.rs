@@ -92,7 +92,7 @@ pub(super) fn spans(numbers: &[u16]) -> String {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

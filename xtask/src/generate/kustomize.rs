@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use e2e_cluster::files::read_text;
 use e2e_cluster::kubectl;
-use e2e_cluster::place::Place;
+use e2e_cluster::paths::Place;
 
 use super::snapshot::Snapshot;
 
@@ -119,7 +119,7 @@ fn translate(line: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -90,7 +90,7 @@ fn collect(root: &Path, place: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) ->
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

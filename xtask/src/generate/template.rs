@@ -55,7 +55,7 @@ pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     const WRAPPING: Wrapping<'_> = Wrapping {

@@ -98,7 +98,7 @@ pub(crate) fn table(entries: &[Entry]) -> String {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

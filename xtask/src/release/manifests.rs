@@ -47,7 +47,7 @@ fn install(helm: &Path, chart: &Path) -> Result<String> {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use super::*;
 
     #[test]

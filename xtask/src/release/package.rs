@@ -111,7 +111,7 @@ impl Recipe {
 }
 
 #[cfg(test)]
-mod self_tests {
+mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

@@ -92,7 +92,7 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
         tasks.spawn(follow_feed(operator, sender.clone(), outgoing));
         agents.push((sender, directory));
     }
-    let network = e2e_cluster::names::of(&cluster.place, NODES[0]);
+    let network = e2e_cluster::netns::of(&cluster.place, NODES[0]);
     // This directory is removed at the end of the run. If it still exists when a task exits, the
     // exit was unexpected.
     let files = agents[0].1.path().to_owned();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::World;
 use crate::sim::audit::{Broken, Violation};
 use crate::sim::faults::Schedule;
-use crate::sim::plant::Plant;
+use crate::sim::injected_bug::Plant;
 use crate::sim::policy::everything;
 use crate::sim::{HOUR, Report};
 

@@ -4,8 +4,8 @@ use gm_core::drop_reason::DropReason;
 
 use super::{ON_ITS_WAY, World};
 use crate::sim::audit::{Broken, Rule};
+use crate::sim::injected_bug::Plant;
 use crate::sim::network::{Flight, Host, Load};
-use crate::sim::plant::Plant;
 use crate::sim::policy::{DENIED_PORT, PROTECTED_PORT};
 use crate::sim::site::Fate;
 

@@ -1,5 +1,5 @@
 //! Tests that wait for minutes. The module name sorts early, so they start first and overlap with
 //! the other tests.
 
-mod netns_silence;
-mod netns_unreached;
+mod netns_key_server_outage;
+mod netns_missed_rekeys;

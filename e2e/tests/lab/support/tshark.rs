@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::filter;
+use super::pipe;
 
 /// Runs tshark on `packets`, and returns the requested `fields` of each packet. The values of a
 /// repeated field are joined with commas.
@@ -37,7 +37,7 @@ pub(crate) fn dissect(
     for field in fields {
         command.args(["-e", field]);
     }
-    let output = String::from_utf8(filter::run(&mut command, b"")).expect("tshark prints text");
+    let output = String::from_utf8(pipe::run(&mut command, b"")).expect("tshark prints text");
     output
         .lines()
         .map(|line| line.split('|').map(str::to_owned).collect())

@@ -4,7 +4,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::x509::X509Name;
 
-use super::link::subject;
+use super::validation::subject;
 use super::{CertificateError, name};
 
 /// Checks all names in `certificate` against the name constraints of `ca`, its direct or indirect

@@ -5,11 +5,11 @@
 
 mod constraint;
 mod error;
-mod link;
+mod local;
 mod name;
-mod own;
 mod peer;
 mod revocation;
+mod validation;
 
 use x509_parser::certificate::X509Certificate;
 
@@ -17,16 +17,16 @@ use super::digest::sha1;
 
 use constraint::check_names;
 pub use error::CertificateError;
-pub use own::OwnCertificateError;
+pub use local::OwnCertificateError;
 pub use peer::PeerCertificate;
 
-use link::{
+pub(crate) use local::can_prove;
+use peer::describe;
+use revocation::{RevocationList, check_revocation};
+use validation::{
     check_extensions, check_validity, issued, may_authenticate, may_issue, not_issued, parse,
     public_key,
 };
-pub(crate) use own::can_prove;
-use peer::describe;
-use revocation::{RevocationList, check_revocation};
 
 /// Maximum number of certificates in a path, including the leaf and excluding the trust anchor.
 const MOST_LINKS: usize = 8;
@@ -36,7 +36,7 @@ const MOST_LINKS: usize = 8;
 /// # Errors
 /// [`CertificateError`] if the certificate cannot be parsed.
 pub fn subject(der: &[u8]) -> Result<String, CertificateError> {
-    parse(der, 0).map(|certificate| link::subject(&certificate))
+    parse(der, 0).map(|certificate| validation::subject(&certificate))
 }
 
 /// Returns the subject of a DER certificate as a DER-encoded Name.

@@ -7,7 +7,7 @@ use crate::crypto::public_key::PublicKey;
 use crate::wire::{IdType, Identification};
 
 use super::CertificateError;
-use super::link::{public_key, subject};
+use super::validation::{public_key, subject};
 
 /// A peer certificate that chains to a trust anchor.
 #[derive(Debug, Clone, PartialEq, Eq)]

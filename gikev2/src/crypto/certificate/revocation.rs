@@ -9,8 +9,8 @@ use x509_parser::revocation_list::CertificateRevocationList;
 use crate::crypto::public_key::{PublicKey, content};
 
 use super::CertificateError;
-use super::link::{public_key, signature_algorithm, subject};
 use super::name;
+use super::validation::{public_key, signature_algorithm, subject};
 
 /// The parts of a CRL that revocation checks need.
 #[derive(Debug, Clone)]

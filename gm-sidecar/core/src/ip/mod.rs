@@ -10,8 +10,8 @@ pub mod fragment;
 pub mod header;
 pub mod icmp;
 pub mod membership_report;
-pub mod segment;
-pub mod segment_size;
+pub mod mss;
+pub mod segmentation;
 pub mod virtio;
 
 use std::net::IpAddr;

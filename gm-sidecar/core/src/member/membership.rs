@@ -10,12 +10,12 @@
 //! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (rollover), §2.4.3 (deletion).
 
 mod attempts;
-mod by_gdoi;
-mod copied;
+mod clone_recovery;
 mod flows;
+mod gdoi_adapter;
 mod keep_alive;
 mod limits;
-mod own_address;
+mod local_address;
 mod protocol;
 mod reconfiguring;
 mod registration;
@@ -40,10 +40,10 @@ use registration_check::RegistrationCheck;
 use session::Session;
 use time_check::TimeQuestion;
 
+use super::active_list::ListInForce;
 use super::event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 use super::jitter::{self, BackOff};
 use super::key_servers::KeyServerList;
-use super::list_in_force::ListInForce;
 use super::policy::GroupPolicy;
 use super::pseudotime::Estimate;
 use super::settings::GroupSettings;

@@ -9,13 +9,13 @@
 //! * [`event`] and [`GroupReport`] are what people see,
 //! * [`jitter`] spreads what would otherwise happen everywhere at once.
 
+mod active_list;
 mod capabilities;
 pub mod event;
 pub mod flow;
 pub mod group_member;
 pub mod jitter;
 mod key_servers;
-mod list_in_force;
 pub mod membership;
 mod policy;
 mod pseudotime;

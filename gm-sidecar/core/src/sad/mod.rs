@@ -4,20 +4,20 @@
 //! [`Inbound`] hold the state of a sending and a receiving thread. State that must survive a data
 //! plane update lives in [`CounterRegistry`] and [`ReplayWindows`].
 
-mod answers;
 mod black_hole;
 mod burst;
 mod counter;
+mod icmp_rate_limit;
 mod inbound;
 mod installed;
-mod ledger;
 mod outbound;
 mod outer;
 mod path_mtu;
 mod path_report;
-mod questions;
+mod pmtu_probes;
 mod replay;
 mod route;
+mod send_stats;
 mod suspect;
 mod windows;
 

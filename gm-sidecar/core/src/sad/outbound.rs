@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::answers::{Answers, IPV6_ALWAYS};
 use super::black_hole::{Advice, LARGE, Segment, Stalls};
 use super::burst::Bursts;
-use super::ledger::Ledger;
-use super::questions::Questions;
+use super::icmp_rate_limit::{Answers, IPV6_ALWAYS};
+use super::pmtu_probes::Questions;
+use super::send_stats::Ledger;
 use super::{Carrier, Installed, InstalledSa, Route, SenderCounter};
 use crate::drop_reason::{DropCounters, DropReason};
 use crate::esp::seal::Sealer;
@@ -20,9 +20,9 @@ use crate::ip::flow::Flow;
 use crate::ip::fragment::Fragments;
 use crate::ip::header::{Fragment, Header};
 use crate::ip::membership_report::is_membership_report;
-use crate::ip::segment::{Segments, complete_checksum};
+use crate::ip::segmentation::{Segments, complete_checksum};
 use crate::ip::virtio::{self, Segmentation, VirtioHeader};
-use crate::ip::{protocol, segment_size};
+use crate::ip::{mss, protocol};
 use crate::spd::{FlowCache, Verdict};
 
 /// Maximum length of an IP packet in bytes.
@@ -156,7 +156,7 @@ impl Outbound {
         let mut sealing = self.judge(installed, now, &header)?;
         if virtio.segmentation == Segmentation::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
-            segment_size::clamp(packet, &header, sealing.largest);
+            mss::clamp(packet, &header, sealing.largest);
             if header.protocol == protocol::TCP
                 && packet.len() > LARGE
                 && let Some(pieces) = self.look(&mut sealing, now, packet, &header)

@@ -2,7 +2,7 @@
 //! and are deterministic for a given seed.
 
 mod by_gdoi;
-mod copied;
+mod clone_recovery;
 mod group;
 mod inband;
 mod keys_over_time;
@@ -10,8 +10,8 @@ mod new_epoch;
 mod policy;
 mod pseudotime;
 mod reconfiguring;
-mod refused_rekeys;
 mod registering;
+mod rejected_rekeys;
 mod staying;
 mod third_party;
 mod volume;

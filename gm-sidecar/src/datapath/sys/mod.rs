@@ -7,7 +7,7 @@
 mod descriptors;
 mod receive;
 mod send;
-mod source;
+mod source_multicast;
 mod tun;
 
 use std::io;
@@ -18,7 +18,7 @@ pub(super) use descriptors::{receive_file, send_file};
 pub(super) use receive::{AT_ONCE, Received, receive, receive_ipv4_frames, receive_several};
 pub(crate) use send::send_ike;
 pub(super) use send::{Marks, send, send_each, send_frames};
-pub(crate) use source::join_source;
+pub(crate) use source_multicast::join_source;
 pub(super) use tun::{bring_up, offload, open_tun, set_mtu};
 
 /// Size of the control message buffer, in bytes. More than enough for two `pktinfo` structures and

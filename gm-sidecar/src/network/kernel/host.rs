@@ -11,11 +11,11 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, 
 use super::routing::{destination_of, table_of};
 use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, refused};
 use crate::network::NetworkError;
+use crate::network::egress_map::{Way, Ways};
 use crate::network::interface_address::own_end;
 use crate::network::routing_plan::{
     Host, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, without_protected,
 };
-use crate::network::ways::{Way, Ways};
 
 impl Kernel {
     /// Reads the host's addresses and main routing table, classified by whether they use the

@@ -1,5 +1,5 @@
 use super::*;
-use crate::network::ways::Way;
+use crate::network::egress_map::Way;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::AddressRange;
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::*;
 use crate::config::FailureMode;
 use crate::control;
-use crate::pod::{Trust, stand_in};
+use crate::pod::{Trust, mock_operator};
 
 fn report(last_failure: Option<&str>) -> Report {
     Report {
@@ -149,7 +149,7 @@ async fn whoever_answers_at_once_that_nothing_is_new_is_not_asked_again_at_once(
         let heard = asked.send(runtime::clock::now());
         heard.map_or(StatusCode::GONE, |()| StatusCode::NO_CONTENT)
     });
-    stand_in::start(directory.path(), router).await;
+    mock_operator::start(directory.path(), router).await;
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
     let (updates, _feed) = mpsc::channel(1);

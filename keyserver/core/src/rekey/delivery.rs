@@ -10,7 +10,7 @@
 //! retransmission shortly afterwards. A single lost datagram must not cost a full acknowledgement
 //! timeout, because senders switch keys in the meantime.
 
-mod waiting;
+mod queue;
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crds::policy::{RekeyPolicy, RekeyTransport};
 use crate::state::group::Group;
 use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
-use waiting::{Step, Waiting};
+use queue::{Step, Waiting};
 
 /// Delay before the next batch is sent while the previous batch is unacknowledged.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);

@@ -8,8 +8,8 @@ use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::admin::{AdminAnswer, AdminError, AdminTicket};
-use super::holding::HeldBack;
 use super::proposals::Proposals;
+use super::replication_wait::HeldBack;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::{Outcome, Refused};

@@ -8,7 +8,7 @@ use gikev2::Entropy;
 use gikev2::responder::{Event, IkeSaHandle, RegistrationHandle, RegistrationRequest};
 use gikev2::wire::{Identification, NotifyType};
 
-use super::pace::Pace;
+use super::rate_limit::Pace;
 use super::{KeyServer, Role};
 use crate::audit::{AuditEvent, RefusalCause};
 use crate::identity::MemberIdentity;

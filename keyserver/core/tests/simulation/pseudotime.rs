@@ -5,7 +5,7 @@ use std::time::Duration;
 use crds::policy::{RekeyPolicy, RekeyTransport};
 use gikev2::Transmit;
 use keyserver_core::audit::AuditEvent;
-use keyserver_core::policy_terms::span_ms;
+use keyserver_core::wire_policy::span_ms;
 
 use crate::world::{World, policy, server_address};
 

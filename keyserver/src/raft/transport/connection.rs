@@ -17,7 +17,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use zeroize::Zeroizing;
 
 use super::frame::{self, Answer, Body, Frame, FrameError, Refusal, Request};
-use super::meter::Meter;
+use super::stats::Meter;
 use crate::raft_types::NodeId;
 use crate::storage::Identity;
 

@@ -3,20 +3,20 @@
 
 pub(super) mod connection;
 pub(super) mod frame;
-mod meter;
+mod happy_eyeballs;
 mod network;
+mod peer_addresses;
 mod peers;
 pub(super) mod persistent_connection;
 mod pre_vote_log;
-mod reach;
 mod resolver;
-mod sightings;
+mod stats;
 
 pub use connection::CallError;
 pub(crate) use frame::{Answer, Request};
 pub use frame::{Applied, Hello, Introduction, ProposalRefusal, Refusal};
-pub use meter::{Exchanged, Meters};
 pub use network::{Client, Network};
 pub use peers::Peers;
 pub(crate) use persistent_connection::Lane;
 pub use pre_vote_log::Heard;
+pub use stats::{Exchanged, Meters};

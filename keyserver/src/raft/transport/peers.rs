@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{ANYONE, Answer, Hello, Introduction, Refusal, Request};
-use super::meter::Meters;
+use super::peer_addresses::Sightings;
 use super::persistent_connection::{Lane, PersistentConnection, State};
 use super::resolver::Resolver;
-use super::sightings::Sightings;
+use super::stats::Meters;
 use crate::messages;
 use crate::raft_types::NodeId;
 use crate::storage::Store;

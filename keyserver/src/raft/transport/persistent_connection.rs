@@ -20,9 +20,9 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use super::connection::{Connection, prepare};
-use super::meter::Meter;
-use super::reach::reach;
+use super::happy_eyeballs::reach;
 use super::resolver::Resolver;
+use super::stats::Meter;
 use crate::{certificates, messages};
 
 /// A class of Raft traffic that has its own connection.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::sightings::Sightings;
+use super::peer_addresses::Sightings;
 
 /// Timeout for a DNS lookup when the peer's last observed address is available as a fallback.
 const PATIENCE: Duration = Duration::from_millis(300);

@@ -20,7 +20,7 @@ use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
 use crate::cluster::error::{ClusterError, words};
 use crate::cluster::system_dump::{OPERATOR, SystemDump, container};
 use crate::cluster::table::{Column, render};
-use crate::cluster::{addresses, member, oversight, resources};
+use crate::cluster::{addresses, diagnosis_context, member, resources};
 use crate::command::{Failure, verdict};
 use crate::private_file;
 
@@ -95,7 +95,7 @@ impl Session {
         }
         let members = all.values_mut().flat_map(|facts| &mut facts.members);
         addresses::name_offenders(&self.connection, members.map(|(_, state)| state)).await;
-        oversight::add_labelled(&self.connection, &mut all).await;
+        diagnosis_context::add_labelled(&self.connection, &mut all).await;
         Ok(all)
     }
 
@@ -141,7 +141,7 @@ impl Session {
                 "note: {unasked_members} members were not queried: this requires permission to `create` pods/exec"
             );
         }
-        if let Some(note) = oversight::add(to, &mut all).await? {
+        if let Some(note) = diagnosis_context::add(to, &mut all).await? {
             runtime::complain!("note: {note}");
         }
         Ok(all)

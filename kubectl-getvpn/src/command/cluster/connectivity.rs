@@ -19,7 +19,7 @@ use super::check::values;
 use crate::cluster::connectivity::{Participant, Probe, difference, in_clear, passed, probe};
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{Column, render, whole};
-use crate::cluster::{addresses, member, protected, resources};
+use crate::cluster::{addresses, member, protected_flows, resources};
 use crate::command::{Failure, verdict};
 
 /// Maximum number of Service ports probed from each namespace.
@@ -45,7 +45,7 @@ impl Session {
     pub(super) async fn connectivity(&self, group: &str, most: u16) -> Result<ExitCode, Failure> {
         let to = &self.connection;
         let object = resources::group(to, group).await?;
-        let policy = protected::policy_of(to, group).await?;
+        let policy = protected_flows::policy_of(to, group).await?;
         let all: Vec<Participant> = resources::member_pods(to, &object)
             .await?
             .into_iter()
@@ -74,7 +74,7 @@ impl Session {
         let mut pairs = Vec::new();
         for from in &members {
             for other in members.iter().filter(|other| other.pod != from.pod) {
-                pairs.push((from, other, protected::flow(&policy, from, other)));
+                pairs.push((from, other, protected_flows::flow(&policy, from, other)));
             }
         }
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
@@ -156,7 +156,9 @@ impl Session {
                     let to = all
                         .iter()
                         .find(|it| it.address == endpoint.address && it.pod != from.pod);
-                    to.is_some_and(|to| protected::encrypts_tcp(policy, from, to, endpoint.port))
+                    to.is_some_and(|to| {
+                        protected_flows::encrypts_tcp(policy, from, to, endpoint.port)
+                    })
                 };
                 let is_reachable = |address: &IpAddr| address.is_ipv4() == from.address.is_ipv4();
                 for service in for_place(&services, &from.place, &[]).services {
@@ -184,7 +186,7 @@ impl Session {
                     source: from.address,
                     destination,
                     protocol: ServiceProtocol::Tcp.number(),
-                    ports: Some((protected::FREE, port)),
+                    ports: Some((protected_flows::FREE, port)),
                 };
                 probes.push(
                     probe(

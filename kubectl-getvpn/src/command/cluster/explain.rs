@@ -18,7 +18,7 @@ use crate::cluster::addresses::{full_name, place, pod_at, services};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::whole;
-use crate::cluster::{protected, reference};
+use crate::cluster::{protected_flows, reference};
 use crate::command::Failure;
 use crate::explain::{End, Question, between};
 
@@ -188,7 +188,8 @@ async fn end(to: &Connection, address: IpAddr, pod: Option<&Pod>) -> Result<End,
         let members: Vec<GroupMember> = there.list(None, "list GroupMembers").await?;
         for member in concerned(pod, &Selectors::new(&members)) {
             let group = GroupKey::of_member(member);
-            let policy = protected::policy_of(&to.within(group.namespace), group.name).await?;
+            let policy =
+                protected_flows::policy_of(&to.within(group.namespace), group.name).await?;
             groups.push((member.clone(), policy));
         }
     }

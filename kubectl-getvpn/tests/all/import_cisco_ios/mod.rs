@@ -1,13 +1,13 @@
 //! Tests of the Cisco IOS importer, with sample configurations and arbitrary input.
 
 mod access_lists;
-mod any_text;
+mod arbitrary_input;
 mod differences;
 mod every_configuration;
-mod forms;
 mod groups;
-mod meaning;
+mod input_formats;
 mod routers;
 mod routers_command;
-mod routers_meaning;
+mod routers_semantics;
+mod semantics;
 mod support;

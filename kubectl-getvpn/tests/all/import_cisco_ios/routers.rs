@@ -2,7 +2,7 @@
 
 use kubectl_getvpn::import::cisco_ios::{self, Import, Router, Source, Weight};
 
-use super::meaning::key_server;
+use super::semantics::key_server;
 use super::support::{CASES, accepted, directory, for_routers, load, policy_of, read};
 
 const ALL: &str = "access-list 101 permit ip 10.0.0.0 0.255.255.255 10.0.0.0 0.255.255.255\n";

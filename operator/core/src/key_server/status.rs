@@ -2,9 +2,9 @@
 //! keys.
 
 mod availability;
-mod facts;
-mod findings;
+mod group_conditions;
 mod keys;
+mod status_inputs;
 
 use crds::admin::status::{GroupStatus, ServerRole};
 use crds::v1alpha1::{
@@ -20,9 +20,9 @@ use crate::policy::Summary;
 use crate::{fingerprint, labels, sharing};
 
 pub use availability::KEY_SERVERS_AVAILABLE;
-pub use facts::{Facts, Failure, Host, Members};
-pub use findings::{MEMBERS_AHEAD, PODS_LEFT_BEHIND, POLICY_ACCEPTED};
+pub use group_conditions::{MEMBERS_AHEAD, PODS_LEFT_BEHIND, POLICY_ACCEPTED};
 pub use keys::{KEY_SERVER_MISMATCH, KEYS_CURRENT, SIGNING_KEY_READY};
+pub use status_inputs::{Facts, Failure, Host, Members};
 
 /// Reason shared by several conditions while a group is being set up.
 const PROVISIONING: &str = "Provisioning";
@@ -46,7 +46,7 @@ pub fn status_with(facts: &Facts<'_>, more: Vec<Finding>) -> GetVpnGroupStatus {
     let previous = facts.previous.cloned().unwrap_or_default();
     let generation = facts.group.metadata.generation.unwrap_or(0);
     let now = whole_seconds(&facts.now);
-    let mut findings = findings::all(facts);
+    let mut findings = group_conditions::all(facts);
     for finding in more {
         match findings.iter_mut().find(|it| it.kind == finding.kind) {
             Some(old) if old.kind == READY && old.holds == Holds::True => *old = finding,

@@ -7,10 +7,10 @@ use operator_core::key_server::build::secrets::TLS_CERTIFICATE;
 use operator_core::key_server::inputs::{Certificate, Inputs};
 use zeroize::Zeroizing;
 
-use crate::api;
-use crate::authority::present;
-use crate::controllers::worker::Worker;
+use crate::ca::present;
+use crate::controllers::shared_state::Worker;
 use crate::error::Error;
+use crate::kube_requests;
 
 /// An error from reconciling a group's key servers.
 pub(super) enum Fault {
@@ -61,7 +61,7 @@ async fn certified(
     name: &str,
 ) -> Result<Option<Vec<String>>, Fault> {
     let found: Option<Secret> =
-        api::read(&worker.context.client, "Secret", namespace, name).await?;
+        kube_requests::read(&worker.context.client, "Secret", namespace, name).await?;
     let mut names = None;
     for (entry, value) in found.and_then(|found| found.data).unwrap_or_default() {
         let value = Zeroizing::new(value.0);

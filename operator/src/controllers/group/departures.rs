@@ -14,9 +14,9 @@ use operator_core::group_member::departures::without_pod;
 use operator_core::group_member::pods::{has_departed, has_ended};
 use operator_core::sharing::{namespace_of_member, was_shared};
 
-use super::program::Primary;
-use crate::controllers::worker::Worker;
-use crate::observations::Rows;
+use super::admin_sync::Primary;
+use crate::controllers::shared_state::Worker;
+use crate::member_lists::Rows;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
 /// the next reconcile.

@@ -7,7 +7,7 @@ use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
-use super::program::Primary;
+use super::admin_sync::Primary;
 use crate::error::{Asking as _, Error};
 
 /// Limits on the evicted identities stored in the status: their number, and the length of each in

@@ -20,12 +20,12 @@ use operator_core::names;
 use serde_json::json;
 
 use super::admission::{self, Fault};
-use crate::api;
 use crate::apply::aside;
-use crate::controllers::worker::{Memory, Worker};
+use crate::controllers::shared_state::{Memory, Worker};
 use crate::error::{Asking as _, Doing as _, Error, GROW};
 use crate::fetch;
-use crate::key_servers::Dialled;
+use crate::key_server_client::Dialled;
+use crate::kube_requests;
 use crate::metrics::StepLabel;
 
 /// Interval for rechecking the key servers' Secrets when their inputs have not changed.
@@ -283,7 +283,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
             "metadata": { "resourceVersion": claim.metadata.resource_version },
             "spec": { "resources": { "requests": { "storage": size } } },
         });
-        api::merge(&api, name, patch).await.doing(what)?;
+        kube_requests::merge(&api, name, patch).await.doing(what)?;
         tracing::info!(namespace, claim = name, size, "expanding a volume");
     }
     Ok(())
@@ -294,7 +294,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
 async fn recreate(worker: &Worker, inputs: &Inputs, uid: String) -> Result<(), Error> {
     let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
     let api: Api<StatefulSet> = Api::namespaced(worker.context.client.clone(), namespace);
-    let deleted = api::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
+    let deleted = kube_requests::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
     deleted.doing(|| format!("delete StatefulSet {namespace}/{name} to recreate it"))
 }
 
@@ -362,7 +362,8 @@ async fn execute_step(
             let name = names::pod(group, *ordinal);
             let pods: Api<Pod> = Api::namespaced(worker.context.client.clone(), namespace);
             let deleted =
-                api::delete(&pods, &name, Some(uid.clone()), DeleteParams::default()).await;
+                kube_requests::delete(&pods, &name, Some(uid.clone()), DeleteParams::default())
+                    .await;
             deleted.doing(|| format!("replace pod {namespace}/{name}"))?;
         }
     }

@@ -6,10 +6,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::key_server::status::{Facts, status_with};
 use operator_core::migration::{Controller, networks};
 
-use crate::observations::Rows;
+use crate::cluster_cache::Stores;
+use crate::member_lists::Rows;
 use crate::sharing;
 use crate::status::now;
-use crate::stores::Stores;
 
 fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<Controller<'a>> {
     Some(Controller {

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::api_server::ApiServer;
 use crate::cli::Arguments;
 use crate::context::Context;
 use crate::controllers::queue::Queues;
+use crate::fake_api_server::ApiServer;
 use crate::metrics::Metrics;
 
 const GROUP: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan/getvpngroups/news";

@@ -17,7 +17,7 @@ use runtime::{clock, lock};
 use crate::context::Context;
 use crate::error::Error;
 use crate::status::now;
-use crate::{sharing, unmarked};
+use crate::{sharing, unwatched_pods};
 
 /// A GroupMember that its group has accepted.
 pub(super) struct Accepted<'a> {
@@ -64,7 +64,8 @@ impl Accepted<'_> {
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
         {
             let running =
-                unmarked::running(&context.client, &member.namespace().unwrap_or_default()).await?;
+                unwatched_pods::running(&context.client, &member.namespace().unwrap_or_default())
+                    .await?;
             not_joined.extend(
                 running
                     .into_iter()

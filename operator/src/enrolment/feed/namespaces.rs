@@ -9,7 +9,7 @@ use operator_core::services::feed_services;
 
 use crate::context::Context;
 use crate::enrolment::member_config;
-use crate::judged::Judged;
+use crate::validation_cache::Judged;
 
 /// Incremental converter that tracks the source objects of each [`RosterPod`] and reconverts only
 /// those that changed.

@@ -1,7 +1,7 @@
 //! A deterministic, seeded simulation. Key servers share an idealised replicated log, members run
 //! the real protocol over a simulated network, and the clock jumps from event to event.
 
-mod certified;
+mod certificate_auth;
 mod entropy;
 mod events;
 mod group_policy;
@@ -24,7 +24,7 @@ use keyserver_core::state::State;
 use keyserver_core::state::command::{Action, Command};
 use test_support::SeededEntropy;
 
-pub(crate) use certified::Name;
+pub(crate) use certificate_auth::Name;
 pub(crate) use entropy::{ed25519_key, rsa_key};
 pub(crate) use group_policy::{GROUP, GROUP_ID, multicast, policy};
 pub(crate) use member::Member;

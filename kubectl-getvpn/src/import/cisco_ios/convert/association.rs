@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Plan;
 use super::name::Names;
-use super::portions::{self, Room};
+use super::partition::{self, Room};
 use super::rules::{self, GroupRule};
 use super::timing;
 use crate::import::cisco_ios::device::{Association, Device, Replay, TransformSet};
@@ -35,7 +35,7 @@ pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Ve
     for association in &server.associations {
         let (list, rules) = group_rules(device, association, notes);
         let permits = rules.iter().any(|rule| rule.rule.permit);
-        let (portions, left_out) = portions::portions(rules, &mut room);
+        let (portions, left_out) = partition::portions(rules, &mut room);
         if let (Some(first), true) = (left_out.first(), permits) {
             let message = format!(
                 "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
@@ -115,7 +115,7 @@ fn group_rules(
         several => several.join("-"),
     };
     if expanded.len() > MOST_WRITTEN_OUT {
-        expanded = portions::summarised(expanded);
+        expanded = partition::summarised(expanded);
     }
     (name, rules::joined(expanded, device.source, notes))
 }

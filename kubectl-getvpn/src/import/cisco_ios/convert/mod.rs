@@ -6,7 +6,7 @@ mod bypass;
 mod group;
 mod member;
 mod name;
-mod portions;
+mod partition;
 mod registration;
 pub(super) mod routers;
 mod rules;

@@ -3,7 +3,7 @@
 
 use crds::v1alpha1::WithoutQuorum;
 
-use super::facts::{Facts, Host};
+use super::status_inputs::{Facts, Host};
 use super::{PROVISIONING, was_formed};
 use crate::conditions::{Finding, Holds};
 use crate::key_server::observed::Problem;

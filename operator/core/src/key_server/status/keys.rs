@@ -2,7 +2,7 @@
 //! keys.
 
 use super::PROVISIONING;
-use super::facts::Facts;
+use super::status_inputs::Facts;
 use crate::conditions::{Finding, Holds};
 
 /// Condition type: the rekey signing key is available.

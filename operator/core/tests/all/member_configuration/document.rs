@@ -8,7 +8,7 @@ use operator_core::group::validate;
 use operator_core::policy::build;
 use serde_json::{Value, json};
 
-use super::world::{World, address, plain};
+use super::fixture::{World, address, plain};
 use crate::support::{association, group, member};
 
 /// Parses and validates `document` as a member would.

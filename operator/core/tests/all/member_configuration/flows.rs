@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::world::World;
+use super::fixture::World;
 use crate::support::{group, member};
 
 fn flow_names(list: &Value) -> Vec<&str> {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use operator_core::member_configuration::{KeyServer, Unready};
 use serde_json::json;
 
-use super::world::{World, address, plain};
+use super::fixture::{World, address, plain};
 use crate::support::{group, member};
 
 // GET VPN row 154

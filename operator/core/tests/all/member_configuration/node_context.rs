@@ -10,7 +10,7 @@ use operator_core::node_context::{
 };
 use serde_json::{Value, json};
 
-use super::world::address;
+use super::fixture::address;
 
 fn node() -> Node {
     serde_json::from_value(json!({

@@ -6,7 +6,7 @@ use operator_core::key_server::inputs::Defaults;
 use operator_core::key_server::observed::SetView;
 
 use super::*;
-use crate::samples::group;
+use crate::fixtures::group;
 
 /// Returns a client for a fake API server that has one key server PVC of the given size.
 fn server(size: &'static str) -> Client {

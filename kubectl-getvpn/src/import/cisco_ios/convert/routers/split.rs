@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use operator_core::group::MOST_PERMITS;
 
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::convert::{Plan, portions};
+use crate::import::cisco_ios::convert::{Plan, partition};
 use crate::import::cisco_ios::device::{Device, Server};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::port::UDP;
@@ -154,7 +154,7 @@ fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, R
     let too_many = all.filter(|rule| rule.permit).count() > MOST_PERMITS;
     let lists = lists.into_iter().flat_map(|(place, mut rules)| {
         if too_many {
-            rules = portions::summarised(rules);
+            rules = partition::summarised(rules);
         }
         rules.into_iter().map(move |rule| (place, rule))
     });

@@ -1,0 +1,93 @@
+//! Installs Kubernetes, Helm and CoreDNS from conda-forge, or builds them from source as a
+//! fallback.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use serde::{Deserialize, Serialize};
+
+use crate::conda::Packages;
+use crate::paths::Place;
+use crate::source_build;
+
+/// The versions of Kubernetes and Helm that a cluster runs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Versions {
+    #[default]
+    Current,
+    /// The oldest versions that getvpn supports.
+    Oldest,
+}
+
+/// Returns the directory with the running cluster's binaries, or with the default versions if there
+/// is no cluster.
+pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+    #[derive(Default, Deserialize)]
+    struct Described {
+        #[serde(default)]
+        versions: Versions,
+    }
+    let described: Described = place.description()?.unwrap_or_default();
+    described.versions.directory(place)
+}
+
+impl Versions {
+    fn packages(self) -> Packages<'static> {
+        Packages(match self {
+            Self::Current => &[
+                "kubernetes-server==1.34.3",
+                "kubernetes-client==1.34.3",
+                "kubernetes-helm==4.0.5",
+                "coredns==1.8.4",
+            ],
+            Self::Oldest => &[
+                "kubernetes-server==1.31.4",
+                "kubernetes-client==1.31.4",
+                "kubernetes-helm==3.19.0",
+                "coredns==1.8.4",
+            ],
+        })
+    }
+
+    /// Returns the directory in which [`Self::install`] puts the binaries.
+    pub fn directory(self, place: &Place) -> Result<PathBuf> {
+        match self.packages().installed(place) {
+            Some(directory) => Ok(directory),
+            None => source_build::directory(place),
+        }
+    }
+
+    /// Installs the binaries unless they are cached, and returns their directory.
+    pub fn install(self, place: &Place) -> Result<PathBuf> {
+        match (self.packages().install(place)?, self) {
+            (Some(directory), _) => Ok(directory),
+            (None, Self::Current) => source_build::build(place),
+            (None, Self::Oldest) => {
+                bail!(
+                    "the oldest supported Kubernetes is only available from conda-forge: put `micromamba` on the PATH"
+                )
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_charts_require_the_oldest_kubernetes_that_is_tested() {
+        let (_, version) = Versions::Oldest.packages().0[0]
+            .split_once("==")
+            .expect("a version");
+        let (minor, _) = version.rsplit_once('.').expect("a patch number");
+        for chart in ["getvpn", "getvpn-crds"] {
+            let file = Place::source().join(format!("../../charts/{chart}/Chart.yaml"));
+            let text = std::fs::read_to_string(file).expect("a chart");
+            assert!(
+                text.contains(&format!("kubeVersion: \">={minor}.0-0\"")),
+                "{text}"
+            );
+        }
+    }
+}

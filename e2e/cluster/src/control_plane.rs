@@ -1,0 +1,171 @@
+//! Control plane components: etcd, kube-apiserver, kube-controller-manager and kube-scheduler.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::component::Component;
+use crate::files;
+use crate::flavor::Like;
+use crate::network::{CONTROL, PodNetwork, SERVICES};
+use crate::paths::Place;
+
+/// Name of the machine that runs the control plane.
+pub(crate) const MACHINE: &str = "control";
+
+/// Audit policy that logs API requests without their bodies, so that tests can check which RBAC
+/// rules are used.
+const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+rules:
+- level: None
+  users: [\"system:apiserver\", \"system:kube-controller-manager\", \"system:kube-scheduler\", \"system:kube-proxy\"]
+- level: None
+  userGroups: [\"system:nodes\", \"system:serviceaccounts:kube-system\"]
+- level: Metadata
+";
+
+/// Name of the file that [`ADMISSION_CONFIG`] is written to.
+const ADMISSION_FILE: &str = "admission.yaml";
+
+/// Admission configuration for [`ClusterFlavor::Hardened`]. Enforces Pod Security `restricted` in
+/// namespaces that set no level.
+const ADMISSION: &str = "apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+- name: PodSecurity
+  configuration:
+    apiVersion: pod-security.admission.config.k8s.io/v1
+    kind: PodSecurityConfiguration
+    defaults: {enforce: restricted, enforce-version: latest}
+    exemptions: {namespaces: [kube-system]}
+";
+
+/// Writes the API server's audit policy and admission configuration.
+pub(crate) fn write_files(place: &Place) -> Result<()> {
+    files::write(&place.state.join("audit-policy.yaml"), AUDIT_POLICY)?;
+    files::write(&place.state.join(ADMISSION_FILE), ADMISSION)
+}
+
+/// Returns the control plane components in startup order.
+pub(crate) fn components(
+    place: &Place,
+    programs: &Path,
+    pods: PodNetwork,
+    like: Like,
+) -> Vec<Component> {
+    vec![
+        etcd(),
+        api_server(place, programs, like),
+        controllers(place, programs, pods),
+        client(place, programs, "kube-scheduler"),
+    ]
+}
+
+fn etcd() -> Component {
+    Component::new(MACHINE, "etcd", "/usr/bin/etcd".into())
+        .option("--name", "control")
+        .option("--data-dir", "/var/lib/etcd")
+        .option("--listen-client-urls", "http://127.0.0.1:2379")
+        .option("--advertise-client-urls", "http://127.0.0.1:2379")
+        .option("--listen-peer-urls", "http://127.0.0.1:2380")
+        .option("--initial-advertise-peer-urls", "http://127.0.0.1:2380")
+        .option("--initial-cluster", "control=http://127.0.0.1:2380")
+        // Skip fsync: `down` discards the data, so it need not survive a power failure.
+        .flag("--unsafe-no-fsync")
+        .option("--auto-compaction-retention", "10m")
+        .option("--quota-backend-bytes", "2147483648")
+        .ready("http://127.0.0.1:2379/health", Duration::from_secs(30))
+}
+
+fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
+    let key = |name: &str| place.keys().join(name);
+    let issuer = "https://kubernetes.default.svc.cluster.local";
+    let mut server = Component::new(MACHINE, "kube-apiserver", programs.join("kube-apiserver"));
+    if like == Like::Hardened {
+        let file = place.state.join(ADMISSION_FILE);
+        server = server.file("--admission-control-config-file", file);
+    }
+    server
+        .option("--etcd-servers", "http://127.0.0.1:2379")
+        .option("--advertise-address", &CONTROL.to_string())
+        .option("--secure-port", "6443")
+        .option("--service-cluster-ip-range", SERVICES)
+        .file("--client-ca-file", key("ca.crt"))
+        .file("--tls-cert-file", key("apiserver.crt"))
+        .file("--tls-private-key-file", key("apiserver.key"))
+        .file("--kubelet-certificate-authority", key("ca.crt"))
+        .file(
+            "--kubelet-client-certificate",
+            key("apiserver-kubelet-client.crt"),
+        )
+        .file("--kubelet-client-key", key("apiserver-kubelet-client.key"))
+        .option("--kubelet-preferred-address-types", "InternalIP")
+        .option("--service-account-issuer", issuer)
+        .option("--api-audiences", issuer)
+        .file("--service-account-key-file", key("service-account.key"))
+        .file(
+            "--service-account-signing-key-file",
+            key("service-account.key"),
+        )
+        .option("--authorization-mode", "Node,RBAC")
+        .option(
+            "--enable-admission-plugins",
+            // `OwnerReferencesPermissionEnforcement` is off by default but on in OpenShift. It lets
+            // a client set `blockOwnerDeletion` only if the client may update the owner's
+            // finalizers.
+            "NodeRestriction,OwnerReferencesPermissionEnforcement",
+        )
+        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
+        .option("--requestheader-allowed-names", "front-proxy-client")
+        .option("--requestheader-extra-headers-prefix", "X-Remote-Extra-")
+        .option("--requestheader-group-headers", "X-Remote-Group")
+        .option("--requestheader-username-headers", "X-Remote-User")
+        .file("--proxy-client-cert-file", key("front-proxy-client.crt"))
+        .file("--proxy-client-key-file", key("front-proxy-client.key"))
+        // The control plane has no kube-proxy, so call webhooks and aggregated APIs at their pod
+        // IPs.
+        .option("--enable-aggregator-routing", "true")
+        .option("--allow-privileged", "true")
+        .option("--profiling", "false")
+        .file("--audit-policy-file", place.state.join("audit-policy.yaml"))
+        .option("--audit-log-path", "/var/log/audit.log")
+        .option("--audit-log-maxsize", "100")
+        .option("--audit-log-maxbackup", "2")
+        .ready(
+            &format!("https://127.0.0.1:{}/readyz", place.port),
+            Duration::from_secs(120),
+        )
+}
+
+fn controllers(place: &Place, programs: &Path, pods: PodNetwork) -> Component {
+    let key = |name: &str| place.keys().join(name);
+    client(place, programs, "kube-controller-manager")
+        .option("--cluster-name", &place.name())
+        .option("--cluster-cidr", &pods.to_string())
+        .option("--service-cluster-ip-range", SERVICES)
+        .option("--allocate-node-cidrs", "false")
+        .file("--cluster-signing-cert-file", key("ca.crt"))
+        .file("--cluster-signing-key-file", key("ca.key"))
+        .file("--root-ca-file", key("ca.crt"))
+        .file(
+            "--service-account-private-key-file",
+            key("service-account.key"),
+        )
+        .option("--use-service-account-credentials", "true")
+        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
+}
+
+/// Returns a component that connects to the API server with the kubeconfig named after it.
+fn client(place: &Place, programs: &Path, name: &'static str) -> Component {
+    let kubeconfig = || place.keys().join(format!("{name}.kubeconfig"));
+    Component::new(MACHINE, name, programs.join(name))
+        .file("--kubeconfig", kubeconfig())
+        .file("--authentication-kubeconfig", kubeconfig())
+        .file("--authorization-kubeconfig", kubeconfig())
+        .option("--bind-address", "127.0.0.1")
+        .option("--leader-elect", "false")
+        .option("--profiling", "false")
+}

@@ -1,0 +1,274 @@
+//! Adapts GDOI (RFC 6407) registrations and rekeys to the G-IKEv2 types that the membership uses.
+//!
+//! Each registration uses a new phase 1 SA, because key servers silently discard the previous SA.
+//! After a successful registration, deleting the SA is left to the key server, as in the reference
+//! implementation. The membership does not depend on the SA.
+
+mod convert;
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use gdoi::initiator::{Config, Event, InitiatorError};
+use gdoi::push::PushError;
+use gdoi::push::receiver::{Accepted, Received};
+use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic};
+use gikev2::Entropy;
+use gikev2::exchange::authentication::Credentials;
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
+use gikev2::exchange::delivery::Deletes;
+use gikev2::initiator::{NatTraversal, Refusal};
+use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
+use gikev2::wire::{Direction, GroupSecurityAssociation};
+
+use super::Membership;
+use super::protocol::{Initiator, Receiver, Registration};
+use super::rekeying::Update;
+use crate::esp::Spi;
+use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
+use crate::member::settings::GdoiNames;
+
+impl Membership {
+    /// Returns the GDOI initiator configuration, or `None` if the certificate cannot be used with
+    /// GDOI.
+    pub(super) fn gdoi_config(&self, names: &GdoiNames) -> Option<Config> {
+        let (settings, group) = (&self.settings, names.group.clone());
+        let mut config = match &settings.credentials {
+            Credentials::PreSharedKey(key) => Config::new(key.duplicate(), group),
+            // Pass 0 as the Unix time, because the current time is supplied with each datagram.
+            Credentials::Certificate(_) => {
+                Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
+            }
+        };
+        let traverses = settings.nat_traversal != NatTraversal::Disabled;
+        config.nat_traversal_port = traverses.then_some(NAT_TRAVERSAL_PORT);
+        config.identity.clone_from(&names.member);
+        config.key_server_identities.clone_from(&names.key_servers);
+        config.retransmission = self.patience();
+        Some(config)
+    }
+
+    pub(super) fn handle_gdoi_event(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        event: Event,
+        entropy: &mut dyn Entropy,
+    ) {
+        match event {
+            Event::Policy(policy) => {
+                let Some(lack) = convert::lacks(&policy).next() else {
+                    return self.accept_offer(now, &policy, entropy);
+                };
+                self.end_phase1(entropy);
+                self.hold_back_traffic(now, traffic(&policy).collect());
+                self.give_up_for_now(now, key_server, lack.to_string());
+            }
+            Event::Registered(registration) => {
+                let kek = registration.policy.kek.iter();
+                let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
+                if !numbers.is_empty() {
+                    self.events
+                        .push_back(MemberEventKind::AttributesIgnored { numbers });
+                }
+                let gsa = convert::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
+                self.handle_registered(now, Registration::Gdoi(registration, gsa), entropy);
+            }
+            Event::Refused(notified) => {
+                self.end_phase1(entropy);
+                self.handle_notified(now, key_server, notified, entropy);
+            }
+            Event::Failed(error) => {
+                let offered = self.session.take().map(|session| session.offered);
+                let unprotected = match &error {
+                    InitiatorError::Policy(_, named) => named.clone(),
+                    InitiatorError::Keys(_) => offered.unwrap_or_default(),
+                    _ => {
+                        let (kind, cause) = (kind(&error), error.to_string());
+                        return self.fail_attempt(now, key_server, kind, cause, entropy);
+                    }
+                };
+                self.hold_back_traffic(now, unprotected);
+                self.give_up_for_now(now, key_server, error.to_string());
+            }
+            Event::Deleted => {
+                if self.session.take().is_some_and(|it| it.registering) {
+                    let cause = "the key server deleted phase 1".to_owned();
+                    let kind = FailureKind::KeyServerNotReady;
+                    self.fail_attempt(now, key_server, kind, cause, entropy);
+                }
+            }
+        }
+    }
+
+    /// Accepts a supported policy and requests its keys.
+    fn accept_offer(&mut self, now: Instant, policy: &GroupPolicy, entropy: &mut dyn Entropy) {
+        if let Some(session) = &mut self.session
+            && let Initiator::Gdoi(initiator) = &mut session.initiator
+        {
+            session.offered = traffic(policy).collect();
+            initiator.accept(now, self.settings.queues.count().into(), entropy);
+        }
+    }
+
+    /// Deletes the phase 1 SA, so that the key server stops waiting for this member.
+    fn end_phase1(&mut self, entropy: &mut dyn Entropy) {
+        if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
+            initiator.close(entropy);
+            self.transmits
+                .extend(std::iter::from_fn(|| initiator.poll_transmit()));
+        }
+    }
+
+    fn handle_notified(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        notified: NotifyType,
+        entropy: &mut dyn Entropy,
+    ) {
+        let refusal = match notified {
+            NotifyType::INVALID_ID_INFORMATION => Refusal::InvalidGroupId,
+            NotifyType::AUTHENTICATION_FAILED => Refusal::AuthorizationFailed,
+            _ => {
+                let kind = match notified {
+                    NotifyType::NO_PROPOSAL_CHOSEN => FailureKind::NoCommonAlgorithms,
+                    _ => FailureKind::KeyServerNotReady,
+                };
+                let cause = format!("the key server refused the registration with {notified}");
+                return self.fail_attempt(now, key_server, kind, cause, entropy);
+            }
+        };
+        self.handle_refused(now, key_server, refusal, entropy);
+    }
+
+    fn hold_back_traffic(&mut self, now: Instant, traffic: Vec<Traffic>) {
+        if !traffic.is_empty() {
+            self.hold_back(now, Some(&convert::to_protect(traffic)));
+        }
+    }
+
+    /// Handles a GROUPKEY-PUSH. Returns the acknowledgement if the key server requested it.
+    pub(super) fn handle_push(
+        &mut self,
+        now: Instant,
+        message: &[u8],
+        entropy: &mut dyn Entropy,
+    ) -> Option<Vec<u8>> {
+        let Some(Receiver::Gdoi(receiver)) = &mut self.receiver else {
+            return None;
+        };
+        match receiver.handle(now, message) {
+            Ok(Received::Accepted(mut accepted)) => {
+                let acknowledgement = accepted.acknowledgement.take();
+                self.apply_push(now, *accepted, entropy);
+                acknowledgement
+            }
+            Ok(Received::Duplicate { acknowledgement }) => {
+                self.note_repeated_rekey();
+                acknowledgement
+            }
+            Err(error) => {
+                let refused = receiver.take_refused_traffic();
+                self.hold_back_traffic(now, refused);
+                self.note_refused_rekey(error.label(), error.to_string());
+                if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
+                    self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+                }
+                None
+            }
+        }
+    }
+
+    /// Applies the supported parts of a GROUPKEY-PUSH and blocks the traffic of unsupported TEKs.
+    fn apply_push(&mut self, now: Instant, push: Accepted, entropy: &mut dyn Entropy) {
+        let keys = push.keys.teks.into_iter();
+        let data: Vec<_> = keys.map(|key| (key.spi, key.encryption)).collect();
+        let mut lacks = Vec::new();
+        let mut unprotected = Vec::new();
+        let gsa = push.policy.map(|mut policy| {
+            lacks.extend(convert::lacks(&policy));
+            let lacking = |spi| lacks.iter().any(|lack| lack.spi == Spi(spi));
+            let refused = policy.teks.extract_if(.., |tek| lacking(tek.spi.0));
+            unprotected.extend(refused.map(|tek| Traffic::from(&tek)));
+            // Skip known TEKs whose policy was resent without a key.
+            let keyed = |spi| data.iter().any(|(known, _)| *known == spi);
+            let teks = &mut policy.teks;
+            teks.retain(|tek| keyed(tek.spi) || !self.knew(Spi(tek.spi.0)));
+            self.as_change(now, convert::gsa(&policy, None), entropy)
+        });
+        // A reset deletes all TEKs because a router might use them with its next Sender-ID. This
+        // member tracks Sender-IDs per key, so it can keep the TEKs.
+        let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
+        if reset {
+            self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
+        }
+        let update = Update {
+            message_id: push.sequence,
+            gsa,
+            data,
+            new_rekey_sa: push.new_kek.is_some(),
+            deletes: Deletes {
+                data: push.deletes.teks,
+                all_data: push.deletes.all_teks && !reset,
+                excluded: push.deletes.no_kek,
+            },
+        };
+        self.apply(now, update, entropy);
+        self.hold_back_traffic(now, unprotected);
+        if let Some(lack) = lacks.first() {
+            self.reject_policy(now, lack, entropy);
+        }
+    }
+
+    /// Completes the policy of a GROUPKEY-PUSH from the current policy. A push carries only
+    /// changes, and its direction applies only to its own TEKs.
+    fn as_change(
+        &mut self,
+        now: Instant,
+        mut gsa: GroupSecurityAssociation,
+        entropy: &mut dyn Entropy,
+    ) -> GroupSecurityAssociation {
+        let group_wide = gsa.group_wide.get_or_insert_default();
+        let seconds = |delay: Duration| u16::try_from(delay.as_secs()).ok();
+        let (activation, deactivation) =
+            (self.policy.activation_delay, self.policy.deactivation_delay);
+        let stated = &mut group_wide.activation_delay_seconds;
+        *stated = stated.or(seconds(activation));
+        let stated = &mut group_wide.deactivation_delay_seconds;
+        *stated = stated.or(deactivation.and_then(seconds));
+        if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
+            // Receive-only may not apply to the group's other flows, which would then leave
+            // unencrypted. Re-register to get the policy for all flows.
+            group_wide.direction = None;
+            self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+        }
+        gsa
+    }
+}
+
+fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = Traffic> {
+    policy.teks.iter().map(Traffic::from)
+}
+
+/// Classifies a GDOI failure. Key servers usually fail silently, so the cause is inferred from
+/// which message timed out.
+fn kind(error: &InitiatorError) -> FailureKind {
+    if let InitiatorError::KeyServerProof(_) = error {
+        return FailureKind::AuthenticationFailed;
+    }
+    let InitiatorError::NoAnswer {
+        exchange,
+        message,
+        notified,
+    } = *error
+    else {
+        return FailureKind::ProtocolError;
+    };
+    match (exchange, message, notified) {
+        (_, _, Some(NotifyType::NO_PROPOSAL_CHOSEN)) => FailureKind::NoCommonAlgorithms,
+        (ExchangeType::MAIN_MODE, 5, _) => FailureKind::AuthenticationFailed,
+        (ExchangeType::MAIN_MODE, ..) => FailureKind::KeyServerUnreachable,
+        _ => FailureKind::KeyServerNotReady,
+    }
+}

@@ -1,0 +1,157 @@
+//! Derives fallback firewall rules from an invalid configuration file, so that a mistake in the
+//! file cannot let traffic pass unencrypted.
+
+use std::path::Path;
+
+use gm_core::member::TrafficPlan;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crds::member_config::{
+    FailureMode, FlowEntry, GroupConfig, IkeConfig, LocalBypass, NetworkConfig, check_interface,
+    check_name, default_tun_device,
+};
+
+use super::selectors;
+use crate::firewall::Guard;
+
+/// Firewall rules for a member whose configuration is invalid.
+#[derive(Debug)]
+pub struct Remains {
+    /// Firewall settings recovered from the configuration file.
+    pub guard: Guard,
+    pub plan: TrafficPlan,
+}
+
+impl Remains {
+    /// Builds the rules from the readable fields of the file at `path`. Returns `None` if the file
+    /// has no valid member name.
+    pub fn read(path: &Path) -> Option<Self> {
+        // Use the readable parts of the file even if its encoding is invalid.
+        let octets = std::fs::read(path).ok()?;
+        match runtime::text::decode(&octets) {
+            Ok(text) => Self::parse(&text),
+            Err(_) => Self::parse(&runtime::text::decode_ascii(&octets)),
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let fields = fields(text);
+        let name: String = field(&fields, "name")?;
+        check_name("name", &name, 63).ok()?;
+        let closed = field(&fields, "failureMode") != Some(FailureMode::FailOpen);
+        let listed = |flows: &Value| -> Vec<FlowEntry> {
+            let flows = flows.as_array().into_iter().flatten();
+            let flows = flows.filter_map(|flow| serde_json::from_value(flow.clone()).ok());
+            flows
+                .filter(|flow: &FlowEntry| flow.check().is_ok())
+                .collect()
+        };
+        let mut clear = Vec::new();
+        if field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
+            let groups: Vec<GroupConfig> = field(&fields, "groups").unwrap_or_default();
+            clear.extend(groups.iter().flat_map(|group| selectors(&group.bypass)));
+        }
+        let allowed = fields.get("allowClear").map(listed).unwrap_or_default();
+        clear.extend(selectors(&allowed));
+        let guard = Guard {
+            member: name,
+            interfaces: field(&fields, "interfaces").unwrap_or_default(),
+            device: field(&fields, "tunDevice")
+                .filter(|device: &String| check_interface("tunDevice", device).is_ok())
+                .unwrap_or_else(default_tun_device),
+            mark: field(&fields, "network")
+                .unwrap_or_else(NetworkConfig::default)
+                .mark,
+            ike_ports: vec![
+                field(&fields, "ike")
+                    .unwrap_or_else(IkeConfig::default)
+                    .port,
+            ],
+            rekey_groups: Vec::new(),
+            operator: None,
+            confined: None,
+            host_translates: false,
+        };
+        Some(Self {
+            guard,
+            plan: TrafficPlan::before_registration(closed, clear),
+        })
+    }
+}
+
+/// Parses each top-level field separately, so that a YAML syntax error affects only the field that
+/// contains it.
+fn fields(text: &str) -> Map<String, Value> {
+    let mut parts: Vec<String> = Vec::new();
+    for line in text.lines() {
+        let begins = line.starts_with(|letter: char| letter.is_ascii_alphabetic());
+        match parts.last_mut() {
+            Some(part) if !begins => part.extend([line, "\n"]),
+            _ => parts.push(format!("{line}\n")),
+        }
+    }
+    let read = |part: &String| serde_saphyr::from_str::<Map<String, Value>>(part).ok();
+    parts.iter().filter_map(read).flatten().collect()
+}
+
+fn field<T: DeserializeOwned>(fields: &Map<String, Value>, name: &str) -> Option<T> {
+    serde_json::from_value(fields.get(name)?.clone()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "# A gateway.
+name: edge
+interfaces: [eth0, eth1]
+allowClear:
+- { name: ssh, protocol: TCP, sourcePorts: [\"22\"] }
+- { name: odd, protocol: ICMP, sourcePorts: [22] }
+network: { mark: 9 }
+groups:
+- groupID: 7
+";
+
+    #[test]
+    fn a_mistake_spoils_no_more_than_its_own_field() {
+        for (right, wrong) in [
+            ("", ""),
+            ("- groupID: 7", "- groupID: [7"),
+            ("- groupID: 7", "\t- groupID: 7"),
+            ("# A gateway.", "nonsense"),
+        ] {
+            let remains = Remains::parse(&FILE.replace(right, wrong)).expect("a name");
+            assert_eq!(remains.guard.member, "edge");
+            assert_eq!(remains.guard.interfaces, ["eth0", "eth1"], "{wrong}");
+            assert_eq!(remains.guard.mark, 9, "{wrong}");
+            assert!(remains.plan.closed);
+            let ports: Vec<_> = remains
+                .plan
+                .allow_clear
+                .iter()
+                .map(|flow| flow.source_ports.clone())
+                .collect();
+            assert_eq!(ports, [22..=22, 22..=22], "{wrong}");
+        }
+        let without = Remains::parse(&FILE.replace("[eth0, eth1]", "[eth0")).expect("a name");
+        assert!(without.guard.interfaces.is_empty());
+    }
+
+    #[test]
+    fn only_who_says_so_fails_open_and_without_a_name_there_is_nobody_to_guard() {
+        let closed = |mode: &str| {
+            let text = format!("{FILE}failureMode: {mode}\n");
+            Remains::parse(&text).expect("a name").plan.closed
+        };
+        assert!(!closed("FailOpen"));
+        assert!(closed("failopen") && closed("FailClosed"));
+        for name in ["", "name: a b", "nam: edge", "name: '}; delete'"] {
+            assert!(
+                Remains::parse(&FILE.replace("name: edge", name)).is_none(),
+                "{name}"
+            );
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Receive fast path that lets raw ESP bypass the IP stack.
+//!
+//! Routing, firewall rules and a raw socket cost more per packet than decryption. Once an
+//! authenticated packet of a flow has arrived through the stack, an nftables ingress rule marks the
+//! flow's later packets. Our packet sockets receive the marked packets and the stack drops them.
+//! The mark alone selects the path, so no packet is duplicated or lost.
+//!
+//! After a minute the flow's entry expires and its packets use the stack again. Fragments, packets
+//! longer than [`MAX_PACKET_LEN`], IPv6 and multicast always use the stack.
+
+use std::collections::HashMap;
+use std::error::Error;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, Once};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use gm_core::esp::Spi;
+use gm_core::ip::header::Header;
+use runtime::lock;
+
+use super::sockets::Sockets;
+use crate::firewall::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
+
+/// Maximum length of a packet on the fast path, in bytes.
+pub(super) const LONGEST: usize = 2047;
+/// How long new flows are collected into one nftables update.
+const GATHERED: Duration = Duration::from_millis(500);
+/// Minimum interval between two submissions of the same flow to the fast path.
+const AGAIN: Duration = Duration::from_secs(10);
+/// Maximum number of flows queued for the worker, and of flows tracked by each receive thread.
+const WAITING: usize = 1024;
+
+/// An ESP flow, identified by source, destination and SPI.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Flow {
+    pub(super) source: Ipv4Addr,
+    pub(super) destination: Ipv4Addr,
+    pub(super) spi: Spi,
+}
+
+impl Flow {
+    /// Extracts the flow of an ESP packet. Returns `None` for IPv6 or a truncated packet.
+    pub(super) fn of(packet: &[u8], header: &Header) -> Option<Self> {
+        let (IpAddr::V4(source), IpAddr::V4(destination)) = (header.source, header.destination)
+        else {
+            return None;
+        };
+        let spi = packet.get(header.header_length..)?.first_chunk()?;
+        Some(Self {
+            source,
+            destination,
+            spi: Spi(u32::from_be_bytes(*spi)),
+        })
+    }
+}
+
+/// The fast path's nftables rules and the worker thread that updates them. The worker starts with
+/// the first flow.
+pub(super) struct Diversion {
+    rules: Rules,
+    sockets: Vec<Arc<Sockets>>,
+    inherited: Once,
+    worker: Mutex<Option<Worker>>,
+}
+
+struct Worker {
+    flows: SyncSender<Flow>,
+    thread: JoinHandle<()>,
+}
+
+#[derive(Clone)]
+struct Rules {
+    table: String,
+    interfaces: Vec<String>,
+    mark: u32,
+}
+
+/// Flows that one receive thread recently submitted to the fast path.
+#[derive(Default)]
+pub(super) struct Told(HashMap<Flow, Instant>);
+
+impl Told {
+    /// Returns whether `flow` should be submitted to the fast path now, and records the submission
+    /// if so.
+    pub(super) fn is_due(&mut self, flow: Flow, now: Instant) -> bool {
+        let fresh = |told: &Instant| now.saturating_duration_since(*told) < AGAIN;
+        if self.0.get(&flow).is_some_and(fresh) {
+            return false;
+        }
+        if self.0.len() >= WAITING {
+            self.0.retain(|_, told| fresh(told));
+        }
+        let has_room = self.0.len() < WAITING;
+        if has_room {
+            self.0.insert(flow, now);
+        }
+        has_room
+    }
+}
+
+impl Diversion {
+    /// Creates the fast path for packets that arrive on `interfaces`.
+    pub(super) fn new(
+        member: &str,
+        interfaces: &[String],
+        mark: u32,
+        sockets: Vec<Arc<Sockets>>,
+    ) -> Self {
+        let rules = Rules {
+            table: table(member),
+            interfaces: interfaces.to_vec(),
+            mark: diversion_mark(mark),
+        };
+        Self {
+            rules,
+            sockets,
+            inherited: Once::new(),
+            worker: Mutex::default(),
+        }
+    }
+
+    /// Removes the rules left by a previous process, because no socket would receive the packets
+    /// that they mark. Must be called before the first raw ESP SA is installed. Later calls do
+    /// nothing.
+    pub(super) fn disinherit(&self) {
+        self.inherited.call_once(|| {
+            if !self.rules.interfaces.is_empty()
+                && let Err(error) = remove_table(TableFamily::Netdev, &self.rules.table)
+            {
+                tracing::debug!(%error, "cannot remove stale nftables rules of the raw ESP fast path");
+            }
+        });
+    }
+
+    /// Queues `flow` to be moved to the fast path. This is asynchronous and best-effort.
+    pub(super) fn divert(&self, flow: Flow) {
+        if self.rules.interfaces.is_empty() {
+            return;
+        }
+        let mut worker = lock(&self.worker);
+        if worker.is_none() {
+            let (flows, waiting) = sync_channel(WAITING);
+            let (rules, sockets) = (self.rules.clone(), self.sockets.clone());
+            let run = move || work(&rules, &sockets, &waiting);
+            let thread = std::thread::Builder::new().name("getvpn-flows".to_owned());
+            *worker = thread
+                .spawn(run)
+                .ok()
+                .map(|thread| Worker { flows, thread });
+        }
+        if let Some(worker) = &*worker {
+            // If the queue is full, the receive thread submits the flow again later.
+            let _ = worker.flows.try_send(flow);
+        }
+    }
+
+    /// Stops the worker and blocks until it has removed the rules.
+    pub(super) fn end(&self) {
+        let worker = lock(&self.worker).take();
+        if let Some(Worker { flows, thread }) = worker {
+            drop(flows);
+            let _ = thread.join();
+        }
+    }
+}
+
+fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
+    if let Err(error) = begin(rules, sockets) {
+        tracing::info!(%error, "raw ESP is received through the IP stack, which is slower");
+        return;
+    }
+    while let Ok(first) = flows.recv() {
+        let mut together = vec![first];
+        let until = Instant::now() + GATHERED;
+        while let Ok(flow) = flows.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            together.push(flow);
+        }
+        // On failure, reinstall the table and retry: another process may have flushed the host's
+        // ruleset.
+        let added = rules.add(&together);
+        if let Err(error) = added.or_else(|_| rules.install().and_then(|()| rules.add(&together))) {
+            tracing::debug!(%error, "cannot add flows to the raw ESP fast path");
+        }
+    }
+    if let Err(error) = remove_table(TableFamily::Netdev, &rules.table) {
+        tracing::debug!(%error, "cannot remove the nftables rules of the raw ESP fast path");
+    }
+}
+
+fn begin(rules: &Rules, sockets: &[Arc<Sockets>]) -> Result<(), Box<dyn Error>> {
+    sockets
+        .iter()
+        .try_for_each(|sockets| sockets.take_diverted())?;
+    Ok(rules.install()?)
+}
+
+fn table(member: &str) -> String {
+    format!("getvpn_{member}_esp")
+}
+
+/// Removes the fast path rules of `member`, if there are any.
+pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
+    remove_table(TableFamily::Netdev, &table(member))
+}
+
+impl Rules {
+    fn install(&self) -> Result<(), GuardError> {
+        let Self { table, mark, .. } = self;
+        let interfaces: Vec<String> = self
+            .interfaces
+            .iter()
+            .map(|name| format!("{name:?}"))
+            .collect();
+        let text = format!(
+            "{}table netdev {table} {{\n\
+             \tset flows {{ typeof ip saddr . ip daddr . esp spi; size 65536; flags timeout; timeout 1m; }}\n\
+             \tchain arriving {{\n\t\ttype filter hook ingress devices = {{ {} }} priority filter; policy accept;\n\
+             \t\tmeta pkttype host ip protocol esp ip hdrlength 5 ip frag-off & 0x3fff == 0 ip length <= {LONGEST} \
+             ip saddr . ip daddr . esp spi @flows meta mark set {mark:#x} meta pkttype set other\n\t}}\n}}\n",
+            without("netdev", table),
+            interfaces.join(", "),
+        );
+        nft(&["-f", "-"], &text).map(drop)
+    }
+
+    fn add(&self, flows: &[Flow]) -> Result<(), GuardError> {
+        let elements: Vec<String> = flows
+            .iter()
+            .map(|flow| format!("{} . {} . {}", flow.source, flow.destination, flow.spi.0))
+            .collect();
+        let (table, elements) = (&self.table, elements.join(", "));
+        let text = format!("add element netdev {table} flows {{ {elements} }}\n");
+        nft(&["-f", "-"], &text).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use gm_core::esp::Encapsulation;
+    use gm_core::ip::Family;
+    use gm_core::sad::Route;
+    use socket2::{Domain, Socket, Type};
+
+    use super::*;
+    use crate::datapath::{Config, sys};
+    use crate::test_netns::{in_own_network, ip};
+
+    const MEMBER: &str = "m-1";
+    const OURS: Flow = Flow {
+        source: Ipv4Addr::new(192, 0, 2, 2),
+        destination: Ipv4Addr::new(192, 0, 2, 1),
+        spi: Spi(0x1234_5678),
+    };
+
+    /// Drains the sockets and returns, for each packet, whether it arrived on the fast path.
+    fn arrived(sockets: &Sockets) -> Vec<bool> {
+        let mut arrived = Vec::new();
+        let mut buffer = [0; LONGEST];
+        for source in sockets.receivers() {
+            let socket = source.socket.as_raw_fd();
+            let mut next = || {
+                if source.is_diverted {
+                    sys::receive_several(socket, &mut buffer, LONGEST, &mut [0]).is_ok()
+                } else {
+                    sys::receive(socket, &mut buffer).is_ok()
+                }
+            };
+            while next() {
+                arrived.push(source.is_diverted);
+            }
+        }
+        arrived
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn packets_of_a_known_flow_come_past_the_stack_and_every_packet_comes_once() {
+        in_own_network(|| {
+            ip("link add eth0 address 02:00:00:00:00:01 type veth peer name far");
+            ip("link set far up");
+            ip("link set eth0 up");
+            ip("address add 192.0.2.1/24 dev eth0");
+            let sockets = Sockets::open(&Config {
+                udp: false,
+                raw: true,
+                mark: 0x47,
+                ..Config::default()
+            });
+            let sockets = Arc::new(sockets.expect("sockets"));
+            let all = vec![Arc::clone(&sockets)];
+            let diversion = || Diversion::new(MEMBER, &["eth0".to_owned()], 0x47, all.clone());
+            let (diversion, later) = (diversion(), diversion());
+
+            let link = Socket::new(Domain::PACKET, Type::DGRAM, None).expect("a socket");
+            let far = nix::net::if_::if_nametoindex("far").expect("an interface");
+            let to = sys::ethernet(far, [2, 0, 0, 0, 0, 1]);
+            let send = |spi: Spi| {
+                let route = Route {
+                    family: Family::V4,
+                    source: OURS.source.into(),
+                    destination: OURS.destination.into(),
+                    encapsulation: Encapsulation::Raw,
+                    group_id: 1,
+                    traffic_class: 0,
+                    hop_limit: 64,
+                    spread: 0,
+                    dont_fragment: true,
+                    in_fragments: false,
+                };
+                let packet = [spi.0.to_be_bytes().as_slice(), &[7; 80]].concat();
+                let header = |length| route.ipv4_header(length);
+                let socket = link.as_raw_fd();
+                let gone = sys::send_frames(socket, &to, &packet, packet.len(), header);
+                assert_eq!(gone, packet.len());
+                arrived(&sockets)
+            };
+            assert_eq!(send(OURS.spi), [false]);
+            diversion.divert(OURS);
+            let deadline = Instant::now() + Duration::from_secs(60);
+            loop {
+                match send(OURS.spi).as_slice() {
+                    [true] => break,
+                    [false] => assert!(
+                        Instant::now() < deadline,
+                        "the flow never moved to the fast path"
+                    ),
+                    other => panic!("sent one packet, received {}", other.len()),
+                }
+            }
+            assert_eq!(send(Spi(0x1234_5679)), [false]);
+            assert_eq!(send(OURS.spi), [true]);
+            later.disinherit();
+            assert_eq!(send(OURS.spi), [false]);
+            diversion.end();
+            assert_eq!(send(OURS.spi), [false]);
+        });
+    }
+}

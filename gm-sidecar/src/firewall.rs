@@ -1,0 +1,345 @@
+//! The nftables firewall, which stops protected traffic from leaving or entering unencrypted even
+//! when this process is not running.
+//!
+//! The process installs the rules before it does anything else. Every update replaces the whole
+//! table in one transaction, so there is no gap. The rules remain after the process exits or
+//! crashes, until `gm-sidecar cleanup` removes them. The member's own packets are identified by
+//! their socket mark, never by port.
+
+mod counters;
+mod events;
+mod fragments;
+mod icmp_errors;
+mod matches;
+mod nat_forwarding;
+mod plaintext;
+pub(crate) mod raw_sockets;
+mod rule_order;
+mod ruleset;
+mod snat_exemption;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{ErrorKind, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::process::{Command, Output, Stdio};
+
+use gm_core::member::traffic_plan::TrafficPlan;
+use netlink_packet_netfilter::NetfilterProtoFamily;
+
+use crate::netfilter::lacks_table;
+
+pub use events::{Change, RuleEvents};
+pub use plaintext::{ClearSource, ClearSources};
+pub use snat_exemption::{has_legacy_nat, keep_addresses};
+
+pub(crate) use fragments::{
+    are_marked as fragments_are_marked, diversion_mark, mark as fragment_mark,
+};
+pub(crate) use matches::{ROSTER_MARK, selector_match, transport_match, words};
+pub(crate) use nat_forwarding::mark as translated_mark;
+pub(crate) use ruleset::LINK_CONTROL;
+
+/// Name prefix of the counters for packets that the access list allows in plaintext.
+const BYPASS: &str = "bypass_";
+/// Name prefix of the counters for packets that pass in plaintext because the member has no policy
+/// yet and does not fail closed.
+const EXPOSED: &str = "exposed_";
+
+/// Name prefix of the nftables sets and counters for packets that match a permit rule's destination
+/// but no permit rule's source.
+const UNMATCHED: &str = "unmatched_";
+
+/// A member's firewall settings, which together with the policy determine its nftables rules.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Guard {
+    /// Member name, used in the table name `inet getvpn_<member>`.
+    pub member: String,
+    /// Protected interfaces. An empty list means all interfaces except loopback and the TUN device.
+    pub interfaces: Vec<String>,
+    /// Name of our TUN device.
+    pub device: String,
+    /// `SO_MARK` value of the member's own sockets.
+    pub mark: u32,
+    /// Local IKE ports, used for registration and unicast rekeys. Empty until an ephemeral port has
+    /// been assigned.
+    pub ike_ports: Vec<u16>,
+    /// Multicast addresses on which rekeys arrive.
+    pub rekey_groups: Vec<SocketAddr>,
+    /// Address of the operator, which supplies certificates and configuration. The firewall accepts
+    /// its responses.
+    pub operator: Option<SocketAddr>,
+    /// Key server ports, set if other processes could forge our mark with `NET_RAW`. The mark then
+    /// exempts only ESP and packets to these ports or to the operator.
+    pub confined: Option<BTreeSet<u16>>,
+    /// Whether the host has third-party NAT rules. Packets are then checked both before and after
+    /// NAT.
+    pub host_translates: bool,
+}
+
+/// Error reading or changing the firewall rules.
+#[derive(Debug, thiserror::Error)]
+pub enum GuardError {
+    #[error("firewall rules: the program `nft` was not found; install the nftables package")]
+    ProgramMissing,
+    #[error("firewall rules: cannot run `nft`")]
+    Run(#[source] std::io::Error),
+    #[error(
+        "firewall rules: the kernel refused the change for lack of privileges; run as root or with \
+         the capability CAP_NET_ADMIN"
+    )]
+    Forbidden,
+    /// The kernel or `nft` rejected the rules.
+    #[error("firewall rules: `nft` failed: {0}")]
+    Refused(String),
+}
+
+impl Guard {
+    /// Atomically installs the rules for `plan`, replacing those of a previous plan or process.
+    /// Errors: On a [`FirewallError`], the previous rules stay active.
+    pub fn install(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
+        commit(&self.ruleset(plan))
+    }
+
+    /// Returns the number of verdict statements in the rules for `plan`. Used to verify a kernel
+    /// listing when there is no earlier listing to compare with.
+    pub fn verdicts(&self, plan: &TrafficPlan) -> usize {
+        verdicts(&self.ruleset(plan))
+    }
+
+    /// Checks that the kernel would accept the rules for `plan`, without installing them.
+    pub fn check(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
+        nft(&["-c", "-f", "-"], &self.ruleset(plan)).map(drop)
+    }
+
+    /// Reads the installed rules from the kernel. Returns `None` if the table does not exist.
+    pub fn inspect(&self) -> Result<Option<Inspection>, GuardError> {
+        match list(&["table", "inet", &table(&self.member)]) {
+            Ok(listing) => Ok(Some(Inspection::parse(&listing))),
+            Err(GuardError::Refused(message)) if message.contains("No such file") => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns each counter's packet count since the rules were last replaced, or an empty map if
+    /// the table does not exist. This is a cheap netlink query.
+    pub fn counters(&self) -> std::io::Result<BTreeMap<String, u64>> {
+        counters::read(&table(&self.member))
+    }
+
+    /// Returns whether this member's table exists and has a drop rule, regardless of which process
+    /// installed it.
+    pub fn is_in_force(&self) -> Result<bool, GuardError> {
+        let inspection = self.inspect()?;
+        Ok(inspection
+            .is_some_and(|found| found.rules.split_whitespace().any(|word| word == "drop")))
+    }
+
+    /// Removes the rules of `member`; does nothing when there are none.
+    pub fn remove(member: &str) -> Result<(), GuardError> {
+        remove_table(TableFamily::Inet, &table(member))?;
+        raw_sockets::remove(member)?;
+        snat_exemption::remove(member)
+    }
+}
+
+/// Parsed `nft list` output for the member's table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inspection {
+    /// The listing without counter values, so that equal strings mean equal rules.
+    pub rules: String,
+    /// Number of verdict statements, comparable with [`Firewall::verdict_count`].
+    pub verdicts: usize,
+    /// Packet count per counter since the rules were last replaced. [`is_drop`] identifies the drop
+    /// counters.
+    pub counters: BTreeMap<String, u64>,
+    /// Sample source and destination addresses of unmatched packets. See [`is_unmatched`].
+    pub unmatched: Vec<(IpAddr, IpAddr)>,
+    /// Hosts that recently sent protected traffic in plaintext.
+    pub clear: Vec<ClearSource>,
+}
+
+impl Inspection {
+    /// Parses the output of `nft list table`.
+    pub(crate) fn parse(listing: &str) -> Self {
+        let mut inspection = Self::default();
+        let mut counter = None;
+        let mut clear_of = None;
+        let mut elements = false;
+        for line in listing.lines() {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            elements |= words.starts_with(&["elements", "="]);
+            if elements {
+                match clear_of {
+                    Some(group_id) => inspection.clear.extend(plaintext::sources(group_id, line)),
+                    None => inspection.unmatched.extend(pairs(line)),
+                }
+                elements = !line.ends_with('}');
+                continue;
+            }
+            match (words.as_slice(), &counter) {
+                (["packets", packets, ..], Some(name)) => {
+                    let packets = packets.parse().unwrap_or(0);
+                    inspection.counters.insert(String::clone(name), packets);
+                    counter = None;
+                }
+                (words, _) => {
+                    counter = match words {
+                        ["counter", name, "{"] => Some((*name).to_owned()),
+                        _ => None,
+                    };
+                    if let ["set", name, "{"] = words {
+                        clear_of = plaintext::group_of(name);
+                    }
+                    // Strip the element count that `nft` 1.1.4 and later print after a set's size.
+                    let line = match words {
+                        ["size", ..] => line.split('#').next().unwrap_or(line).trim_end(),
+                        _ => line,
+                    };
+                    inspection.rules.push_str(line);
+                    inspection.rules.push('\n');
+                }
+            }
+        }
+        inspection.verdicts = verdicts(&inspection.rules);
+        inspection
+    }
+}
+
+/// Parses the address pairs in one line of a set's elements.
+fn pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '_ {
+    line.split(['=', '{', '}', ',']).filter_map(|element| {
+        let (source, destination) = element.split_once(" . ")?;
+        Some((
+            source.trim().parse().ok()?,
+            destination.trim().parse().ok()?,
+        ))
+    })
+}
+
+/// Counts the verdict statements in a generated ruleset or a kernel listing. Each of our rules has
+/// one verdict, except rules that only count or record packets.
+fn verdicts(rules: &str) -> usize {
+    rules
+        .split_whitespace()
+        .filter(|word| matches!(*word, "accept" | "drop" | "return" | "jump"))
+        .count()
+}
+
+/// Returns whether the named counter counts dropped packets.
+pub fn is_drop(counter: &str) -> bool {
+    !is_bypass(counter) && !is_exposure(counter) && !is_unmatched(counter)
+}
+
+/// Returns whether the named counter counts packets that the access list allowed in plaintext.
+pub fn is_bypass(counter: &str) -> bool {
+    counter.starts_with(BYPASS)
+}
+
+/// Returns whether the named counter counts unencrypted packets that match a permit rule's
+/// destination but no permit rule's source. A common cause is source NAT before the packets reach
+/// this member.
+pub fn is_unmatched(counter: &str) -> bool {
+    counter.starts_with(UNMATCHED)
+}
+
+/// Returns whether the rules also record the source addresses of the packets that the named counter
+/// counts.
+pub fn is_remembered(counter: &str) -> bool {
+    is_unmatched(counter) || counter == "clear_inbound"
+}
+
+/// Returns whether the named counter counts packets that passed in plaintext because the member had
+/// no policy.
+pub fn is_exposure(counter: &str) -> bool {
+    counter.starts_with(EXPOSED)
+}
+
+fn table(member: &str) -> String {
+    format!("getvpn_{member}")
+}
+
+/// The nftables families that the member's tables use.
+#[derive(Clone, Copy)]
+pub(crate) enum TableFamily {
+    Inet,
+    Netdev,
+}
+
+/// Removes a table, if there is one.
+pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), GuardError> {
+    if !has_table(family, name) {
+        return Ok(());
+    }
+    let word = match family {
+        TableFamily::Inet => "inet",
+        TableFamily::Netdev => "netdev",
+    };
+    commit(&without(word, name))
+}
+
+/// Returns whether the table exists. If the query fails for another reason, assumes that the table
+/// exists.
+pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
+    let family = match family {
+        TableFamily::Inet => NetfilterProtoFamily::Inet,
+        TableFamily::Netdev => NetfilterProtoFamily::NetDev,
+    };
+    !lacks_table(family, name)
+}
+
+/// Returns `nft` commands that delete a table, for use before recreating it or on their own. The
+/// commands declare the table first, so the deletion succeeds even if it did not exist.
+pub(crate) fn without(family: &str, table: &str) -> String {
+    format!("table {family} {table}\ndelete table {family} {table}\n")
+}
+
+/// Applies an `nft` script atomically.
+pub(crate) fn commit(transaction: &str) -> Result<(), GuardError> {
+    nft(&["-f", "-"], transaction).map(drop)
+}
+
+/// Runs `nft list` and returns its output.
+pub(crate) fn list(what: &[&str]) -> Result<String, GuardError> {
+    let output = nft(&[&["list"], what].concat(), "")?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError> {
+    let spawn = |program: &str| {
+        Command::new(program)
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+    };
+    // Fall back to `/usr/sbin`, which is not on every user's `PATH`.
+    let mut child = match spawn("nft") {
+        Err(error) if error.kind() == ErrorKind::NotFound => spawn("/usr/sbin/nft"),
+        other => other,
+    }
+    .map_err(|error| match error.kind() {
+        ErrorKind::NotFound => GuardError::ProgramMissing,
+        _ => GuardError::Run(error),
+    })?;
+    // Ignore a broken pipe: if `nft` exits before reading all input, its stderr gives the reason.
+    if let Some(mut pipe) = child.stdin.take()
+        && let Err(error) = pipe.write_all(input.as_bytes())
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        return Err(GuardError::Run(error));
+    }
+    let output = child.wait_with_output().map_err(GuardError::Run)?;
+    if output.status.success() {
+        return Ok(output);
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    if message.contains("Operation not permitted") {
+        return Err(GuardError::Forbidden);
+    }
+    let first_line = message.lines().next().unwrap_or("no reason given");
+    Err(GuardError::Refused(first_line.to_owned()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! Reads the firewall's counters over netlink. This avoids spawning `nft`, because even an idle
+//! member polls the counters continually.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use netlink_packet_core::{DefaultNla, NLM_F_DUMP, Nla, NlasIterator};
+use netlink_packet_netfilter::nftables::NfTablesMessage;
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+
+use crate::netfilter::{connect, send};
+use crate::netlink::receive;
+
+/// Object attributes and the counter object type, from `linux/netfilter/nf_tables.h`.
+const TABLE: u16 = 1;
+const NAME: u16 = 2;
+const KIND: u16 = 3;
+const DATA: u16 = 4;
+const COUNTER: u32 = 1;
+/// Counter attribute that holds the packet count.
+const PACKETS: u16 = 2;
+
+/// Returns the packet counts by counter name, or an empty map if `table` does not exist.
+pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
+    let socket = connect()?;
+    let question = NfTablesMessage::GetObject(vec![
+        DefaultNla::new(TABLE, [table.as_bytes(), &[0]].concat()),
+        DefaultNla::new(KIND, COUNTER.to_be_bytes().to_vec()),
+    ]);
+    send(&socket, NetfilterProtoFamily::Inet, question, NLM_F_DUMP)?;
+    let mut counters = BTreeMap::new();
+    let answer = receive(&socket, |message: NetfilterMessage| {
+        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewObject(parts)) = message.inner {
+            counters.extend(counter(&parts, table));
+        }
+    });
+    match answer {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(counters),
+    }
+}
+
+/// Parses a counter's name and packet count. Returns `None` if the counter is not in `table`.
+fn counter(parts: &[DefaultNla], table: &str) -> Option<(String, u64)> {
+    let part = |kind| {
+        let part = parts.iter().find(|part| part.kind() & 0x3fff == kind)?;
+        let mut value = vec![0; part.value_len()];
+        part.emit_value(&mut value);
+        Some(value)
+    };
+    let text = |kind| {
+        let octets = part(kind)?;
+        let text = octets.strip_suffix(&[0]).unwrap_or(&octets);
+        String::from_utf8(text.to_vec()).ok()
+    };
+    if text(TABLE)? != table {
+        return None;
+    }
+    let data = part(DATA)?;
+    let mut figures = NlasIterator::new(&data).map_while(Result::ok);
+    let packets = figures.find(|figure| figure.kind() == PACKETS)?;
+    let packets = u64::from_be_bytes(packets.value().try_into().ok()?);
+    Some((text(NAME)?, packets))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::firewall::nft;
+    use crate::test_netns::{in_own_network, ip};
+
+    #[test]
+    #[ignore = "needs root"]
+    fn counters_are_those_that_nft_lists() {
+        in_own_network(|| {
+            ip("link set lo up");
+            assert_eq!(read("t").expect("netlink query"), BTreeMap::new());
+            let rules = "table inet t { counter seen { }; counter other { packets 7 bytes 8 }; \
+                         chain c { type filter hook output priority 0; udp dport 9 counter name seen; }; }; \
+                         table inet t2 { counter third { }; }";
+            nft(&["-f", "-"], rules).expect("nft");
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
+            for _ in 0..3 {
+                // Ignore errors: the port is closed, so a later send may report an ICMP error.
+                let _ = socket.send_to(b"one", "127.0.0.1:9");
+            }
+            let listing = nft(&["list", "table", "inet", "t"], "")
+                .expect("nft")
+                .stdout;
+            let listed = crate::firewall::Inspection::parse(&String::from_utf8_lossy(&listing));
+            let counted = read("t").expect("netlink query");
+            assert_eq!(counted, listed.counters);
+            assert_eq!((counted["seen"], counted["other"]), (3, 7));
+        });
+    }
+}

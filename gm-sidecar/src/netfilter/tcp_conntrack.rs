@@ -1,0 +1,219 @@
+//! Reads and writes individual TCP entries in the conntrack table.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
+    ProtoTuple, Protocol, Status, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
+use netlink_sys::Socket;
+use serde::{Deserialize, Serialize};
+
+use super::conntrack::{Packets, family};
+use crate::netlink::receive;
+
+// From `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
+const CTA_NAT_SRC: u16 = 6;
+const CTA_NAT_DST: u16 = 13;
+const CTA_NAT_V4_MINIP: u16 = 1;
+const CTA_NAT_PROTO: u16 = 3;
+const CTA_NAT_V6_MINIP: u16 = 4;
+const CTA_PROTONAT_PORT_MIN: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
+
+/// The kernel's default timeout for an established connection.
+const TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
+
+/// The addresses of the packets in one direction of a TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Connection {
+    pub(crate) source: SocketAddr,
+    pub(crate) destination: SocketAddr,
+}
+
+impl Connection {
+    pub(crate) fn reversed(self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+        }
+    }
+
+    fn encode(self) -> Vec<Tuple> {
+        vec![
+            Tuple::Ip(vec![
+                IPTuple::SourceAddress(self.source.ip()),
+                IPTuple::DestinationAddress(self.destination.ip()),
+            ]),
+            Tuple::Proto(vec![
+                ProtoTuple::Protocol(Protocol::Tcp),
+                ProtoTuple::SourcePort(self.source.port()),
+                ProtoTuple::DestinationPort(self.destination.port()),
+            ]),
+        ]
+    }
+
+    fn decode(tuples: &[Tuple]) -> Option<Self> {
+        let packets = Packets::read(tuples);
+        Some(Self {
+            source: (packets.source?, packets.source_port?).into(),
+            destination: (packets.destination?, packets.destination_port?).into(),
+        })
+    }
+}
+
+/// A conntrack entry for a TCP connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Entry {
+    /// Client-to-server addresses before NAT.
+    pub(crate) original: Connection,
+    /// Client-to-server addresses after NAT.
+    pub(crate) translated: Connection,
+    status: Status,
+    state: u8,
+}
+
+impl Entry {
+    /// Returns whether netfilter NAT applies to the connection. IPVS rewrites addresses without
+    /// setting the NAT status.
+    pub(crate) fn has_nat(&self) -> bool {
+        self.status.intersects(Status::NatMask)
+    }
+
+    pub(crate) fn has_seen_reply(&self) -> bool {
+        self.status.contains(Status::SeenReply)
+    }
+
+    /// Returns whether the handshake is complete, and at least one end can still send.
+    pub(crate) fn is_open(&self) -> bool {
+        (TCP_CONNTRACK_ESTABLISHED..=TCP_CONNTRACK_CLOSE_WAIT).contains(&self.state)
+    }
+
+    fn decode(attributes: Vec<Attribute>) -> Option<Self> {
+        let (mut original, mut reply, mut status, mut state) = (None, None, None, None);
+        for attribute in attributes {
+            match attribute {
+                Attribute::CtaTupleOrig(tuples) => original = Connection::decode(&tuples),
+                Attribute::CtaTupleReply(tuples) => reply = Connection::decode(&tuples),
+                Attribute::CtaStatus(bits) => status = Some(bits),
+                Attribute::CtaProtoInfo(info) => {
+                    if let [ProtoInfo::TCP(fields)] = &info[..]
+                        && let Some(ProtoInfoTCP::State(number)) = fields.first()
+                    {
+                        state = Some(*number);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Some(Self {
+            original: original?,
+            translated: reply?.reversed(),
+            status: status?,
+            state: state?,
+        })
+    }
+}
+
+/// Handle to the conntrack table of the network namespace in which it was opened. Lookups match
+/// either direction of a connection.
+pub(crate) struct Tracked(Socket);
+
+impl Tracked {
+    pub(crate) fn open() -> io::Result<Self> {
+        super::connect().map(Self)
+    }
+
+    pub(crate) fn get(&self, connection: Connection) -> io::Result<Option<Entry>> {
+        self.request(ConntrackMessage::Get, connection, Vec::new(), 0)
+    }
+
+    pub(crate) fn remove(&self, connection: Connection) -> io::Result<()> {
+        self.request(ConntrackMessage::Delete, connection, Vec::new(), 0)
+            .map(drop)
+    }
+
+    /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
+    pub(crate) fn accept_gaps(&self, connection: Connection) -> io::Result<()> {
+        self.request(ConntrackMessage::New, connection, vec![liberal(None)], 0)
+            .map(drop)
+    }
+
+    /// Inserts an established entry that translates `original` to `translated`. If the two differ,
+    /// the entry must not already exist.
+    pub(crate) fn insert(&self, original: Connection, translated: Connection) -> io::Result<()> {
+        let mut attributes = vec![
+            Attribute::CtaTupleReply(original.reversed().encode()),
+            Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
+            Attribute::CtaTimeout(TIMEOUT_SECONDS),
+            liberal(Some(TCP_CONNTRACK_ESTABLISHED)),
+        ];
+        if translated != original {
+            attributes.push(nat(CTA_NAT_SRC, translated.source));
+            attributes.push(nat(CTA_NAT_DST, translated.destination));
+        }
+        self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE)
+            .map(drop)
+    }
+
+    fn request(
+        &self,
+        message: fn(Vec<Attribute>) -> ConntrackMessage,
+        connection: Connection,
+        mut attributes: Vec<Attribute>,
+        flags: u16,
+    ) -> io::Result<Option<Entry>> {
+        attributes.push(Attribute::CtaTupleOrig(connection.encode()));
+        super::send(
+            &self.0,
+            family(connection.source.ip()),
+            message(attributes),
+            NLM_F_ACK | flags,
+        )?;
+        let mut entry = None;
+        let result = receive(&self.0, |response: NetfilterMessage| {
+            if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) =
+                response.inner
+            {
+                entry = Entry::decode(attributes);
+            }
+        });
+        match result {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(entry),
+        }
+    }
+}
+
+fn liberal(state: Option<u8>) -> Attribute {
+    // Each attribute has the flags and their mask.
+    let flags =
+        |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
+    let mut fields = vec![
+        flags(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL),
+        flags(CTA_PROTOINFO_TCP_FLAGS_REPLY),
+    ];
+    fields.extend(state.map(ProtoInfoTCP::State));
+    Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
+}
+
+fn nat(kind: u16, to: SocketAddr) -> Attribute {
+    let nested = |kind: u16, parts: &[DefaultNla]| {
+        let mut bytes = vec![0; parts.buffer_len()];
+        parts.emit(&mut bytes);
+        DefaultNla::new(kind | NLA_F_NESTED, bytes)
+    };
+    let address = match to.ip() {
+        IpAddr::V4(address) => DefaultNla::new(CTA_NAT_V4_MINIP, address.octets().into()),
+        IpAddr::V6(address) => DefaultNla::new(CTA_NAT_V6_MINIP, address.octets().into()),
+    };
+    let port = DefaultNla::new(CTA_PROTONAT_PORT_MIN, to.port().to_be_bytes().into());
+    Attribute::Other(nested(kind, &[address, nested(CTA_NAT_PROTO, &[port])]))
+}

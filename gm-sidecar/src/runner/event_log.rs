@@ -1,0 +1,194 @@
+//! Logs membership events as structured messages. Registrations and rekeys are also recorded as
+//! trace spans.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use gm_core::member::{MemberEvent, MemberEventKind, RegistrationReason};
+use runtime::log_limiter::Seldom;
+use runtime::tell;
+use runtime::traces::{self, Span};
+
+use crate::messages;
+
+/// Logger for membership events.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    /// Start time and reason of each registration attempt in progress, by group ID.
+    attempts: BTreeMap<u32, (Instant, RegistrationReason)>,
+    /// Log rate limiters for rejected rekeys, which any host can trigger. Keyed by group and label,
+    /// so that a flood of one kind cannot hide another.
+    refusals: BTreeMap<(u32, &'static str), Seldom>,
+    send_failures: Seldom,
+}
+
+impl Journal {
+    /// Logs and traces one membership event.
+    pub(super) fn record(&mut self, now: Instant, event: &MemberEvent) {
+        let left_out = match &event.kind {
+            MemberEventKind::RekeyRefused { label, .. } => {
+                let lines = self.refusals.entry((event.group_id, *label));
+                lines.or_default().admit(now)
+            }
+            _ => Some(0),
+        };
+        let Some(left_out) = left_out else {
+            return messages::of(&event.kind).count();
+        };
+        self.trace(now, event);
+        tell_of(event, left_out);
+    }
+
+    /// Counts a datagram that could not be sent, and logs one per second at most.
+    pub(super) fn send_failed(&self, now: Instant, remote: SocketAddr, error: &std::io::Error) {
+        match self.send_failures.admit(now) {
+            Some(left_out) => tell!(&messages::SEND_FAILED, %remote, %error, left_out),
+            None => messages::SEND_FAILED.count(),
+        }
+    }
+
+    fn trace(&mut self, now: Instant, event: &MemberEvent) {
+        let group = event.group_id;
+        match &event.kind {
+            MemberEventKind::RegistrationStarted { reason, .. } => {
+                self.attempts.insert(group, (now, *reason));
+            }
+            MemberEventKind::Registered {
+                key_server,
+                identity,
+                policy_revision,
+                ..
+            } => self.registration(now, group, *key_server, |span| {
+                span.set("getvpn.result", "registered");
+                span.set("getvpn.key_server.identity", identity.clone());
+                if let Some(revision) = policy_revision {
+                    span.set("getvpn.policy_revision", revision.to_string());
+                }
+            }),
+            MemberEventKind::RegistrationFailed { key_server, cause } => {
+                self.registration(now, group, *key_server, |span| {
+                    span.set("getvpn.result", "failed");
+                    span.fail(cause.clone());
+                });
+            }
+            MemberEventKind::RekeyAccepted {
+                message_id,
+                traffic_keys,
+                new_rekey_sa,
+                age,
+            } => {
+                // Start the span at the time when the key server created the rekey.
+                let made = now.checked_sub(*age).unwrap_or(now);
+                traces::record("rekey", made, |span| {
+                    let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
+                    span.set("getvpn.group_id", i64::from(group));
+                    span.set("getvpn.result", "accepted");
+                    span.set("getvpn.message_id", i64::from(*message_id));
+                    span.set("getvpn.spis", spis.join(","));
+                    span.set("getvpn.new_rekey_sa", *new_rekey_sa);
+                });
+            }
+            MemberEventKind::RekeyRefused { label, .. } => traces::record("rekey", now, |span| {
+                span.set("getvpn.group_id", i64::from(group));
+                span.set("getvpn.result", *label);
+                span.fail(*label);
+            }),
+            _ => {}
+        }
+    }
+
+    /// Records the span of a finished registration attempt with `group`.
+    fn registration(
+        &mut self,
+        now: Instant,
+        group: u32,
+        key_server: SocketAddr,
+        describe: impl FnOnce(&Span<'_>),
+    ) {
+        let attempt = self.attempts.remove(&group);
+        // There is no recorded attempt if the key server was skipped for lack of a route.
+        let begun = attempt.map_or(now, |(begun, _)| begun);
+        traces::record("registration", begun, |span| {
+            span.set("getvpn.group_id", i64::from(group));
+            span.set("getvpn.key_server", key_server.to_string());
+            if let Some((_, reason)) = attempt {
+                span.set("getvpn.reason", reason.label());
+            }
+            describe(span);
+        });
+    }
+}
+
+/// Logs `event`. `left_out` is the number of similar events suppressed since the last log line.
+fn tell_of(event: &MemberEvent, left_out: u64) {
+    let (group, message) = (event.group_id, messages::of(&event.kind));
+    match &event.kind {
+        MemberEventKind::RegistrationStarted {
+            key_server,
+            protocol,
+            reason,
+        } => {
+            tell!(message, group, %key_server, reason = reason.label(), protocol = protocol.word());
+        }
+        MemberEventKind::Registered {
+            key_server,
+            identity,
+            sender_id,
+            policy_revision,
+            traffic_keys,
+        } => tell!(
+            message,
+            group,
+            %key_server,
+            identity,
+            sender_id,
+            policy_revision,
+            traffic_keys
+        ),
+        MemberEventKind::RegistrationFailed { key_server, cause } => {
+            tell!(message, group, %key_server, cause);
+        }
+        MemberEventKind::RegistrationLost { key_server } => tell!(message, group, %key_server),
+        MemberEventKind::Waiting { wait } => {
+            tell!(message, group, wait_seconds = wait.as_secs_f64());
+        }
+        MemberEventKind::RegistrationDue { reason, delay } => tell!(
+            message,
+            group,
+            reason = reason.label(),
+            delay_seconds = delay.as_secs_f64()
+        ),
+        MemberEventKind::RekeyAccepted {
+            message_id,
+            traffic_keys,
+            new_rekey_sa,
+            age,
+        } => {
+            let spis: Vec<String> = traffic_keys.iter().map(ToString::to_string).collect();
+            tell!(
+                message,
+                group,
+                message_id,
+                spis = spis.join(","),
+                new_rekey_sa,
+                age_milliseconds = u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+            );
+        }
+        MemberEventKind::RekeyRefused { label, cause } => {
+            tell!(message, group, label, cause, left_out);
+        }
+        MemberEventKind::PolicyUnusable { cause } => tell!(message, group, cause),
+        MemberEventKind::AttributesIgnored { numbers } => tell!(message, group, ?numbers),
+        MemberEventKind::VolumeNearlyUsed {
+            spi,
+            octets,
+            limit,
+            ahead,
+        } => tell!(message, group, %spi, octets, limit, ahead),
+        MemberEventKind::RekeyRepeated
+        | MemberEventKind::Excluded
+        | MemberEventKind::KeysExpired
+        | MemberEventKind::Left => tell!(message, group),
+    }
+}

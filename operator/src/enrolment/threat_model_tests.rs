@@ -1,0 +1,238 @@
+//! Tests the enrolment endpoint against each row of the threat model's table of callers that may
+//! obtain a member certificate.
+
+use axum::http::Request;
+use clap::Parser as _;
+use crds::node_member::{ANNOTATION, FOR_POD, POD_ADDRESSES, SERVICE_ACCOUNT};
+use k8s_openapi::ByteString;
+use kube::Client;
+use kube::client::Body;
+use rcgen::{CertificateParams, KeyPair};
+use runtime::health::Health;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use super::*;
+use crate::cli::Arguments;
+use crate::fake_api_server::ApiServer;
+use crate::metrics::Metrics;
+use crate::threat_model;
+
+const SECTION: &str = "## Who gets a member's certificate from the operator";
+const NAMESPACE: &str = "/api/v1/namespaces/wan";
+const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
+
+/// Builds an unsigned service account token for the pod `name`.
+fn token(name: &str, audience: &str) -> String {
+    let claims = json!({ "aud": [audience], "exp": 9_999_999_999_u64, "sub": name });
+    let claims = json!(ByteString(claims.to_string().into_bytes()));
+    let claims = claims.as_str().expect("text").trim_end_matches('=');
+    let claims = claims.replace('+', "-").replace('/', "_");
+    format!("e30.{claims}.AAAA")
+}
+
+/// Sets up an API server with the group `news`, a key server, GroupMembers, pods and their
+/// TokenReview responses. Also returns the name of a pod whose member runs in the node agent.
+fn cluster() -> (ApiServer, String) {
+    let server = ApiServer::default();
+    let put = |path: String, object: Value| drop(server.put(&path, object));
+    let resource = |kind: &str, name: &str, spec: Value| {
+        json!({
+            "apiVersion": "getvpn.dev/v1alpha1", "kind": kind,
+            "metadata": { "name": name, "namespace": "wan" }, "spec": spec,
+        })
+    };
+    let spec = json!({ "groupID": 1, "keyServers": { "replicas": 1 } });
+    let group = resource("GetVpnGroup", "news", spec);
+    put(format!("{RESOURCES}/getvpngroups/news"), group);
+    let web = json!({ "groupRef": { "name": "news" }, "podSelector": { "matchLabels": { "app": "web" } } });
+    let web = resource("GroupMember", "web", web);
+    put(format!("{RESOURCES}/groupmembers/web"), web);
+    let mut edge = resource(
+        "GroupMember",
+        "edge",
+        json!({ "groupRef": { "name": "news" } }),
+    );
+    edge["status"] = json!({ "conditions": [{
+        "type": "Gateway", "status": "True", "reason": "Certified", "message": "",
+        "lastTransitionTime": "2030-01-01T00:00:00Z",
+    }] });
+    put(format!("{RESOURCES}/groupmembers/edge"), edge);
+    let pod = |name: &str, labels: Value, phase: &str| {
+        let privileged = json!({ "capabilities": { "add": ["NET_ADMIN"] } });
+        let sidecar = json!({ "name": pod::CONTAINER, "securityContext": (name != "bare").then_some(privileged) });
+        let annotations = (name == "own-token").then(|| json!({ ANNOTATION: "{}" }));
+        let object = json!({
+            "metadata": { "name": name, "namespace": "wan", "labels": labels, "annotations": annotations },
+            "spec": { "initContainers": [sidecar], "containers": [] },
+            "status": { "phase": phase, "podIP": "10.0.0.7", "podIPs": [{ "ip": "10.0.0.7" }] },
+        });
+        let made = server.put(&format!("{NAMESPACE}/pods/{name}"), object);
+        made["metadata"]["uid"].clone()
+    };
+    let key_server = json!(operator_core::labels::key_servers("news"));
+    pod("news-ks-0", key_server, "Running");
+    let member = |app: &str| json!({ "app": app, "getvpn.dev/role": "member" });
+    for (name, app, phase) in [
+        ("web-0", "web", "Running"),
+        ("other", "other", "Running"),
+        ("edge", "web", "Running"),
+        ("ended", "web", "Succeeded"),
+        ("again", "web", "Running"),
+        ("bare", "web", "Running"),
+        ("own-token", "web", "Running"),
+    ] {
+        let mut uid = pod(name, member(app), phase);
+        if name == "again" {
+            uid = json!("that of an earlier pod");
+        }
+        let token = token(name, pod::TOKEN_AUDIENCE);
+        let known = json!({ "status": {
+            "authenticated": true,
+            "audiences": [pod::TOKEN_AUDIENCE],
+            "user": {
+                "username": "system:serviceaccount:wan:default",
+                "extra": {
+                    "authentication.kubernetes.io/pod-name": [name],
+                    "authentication.kubernetes.io/pod-uid": [uid],
+                },
+            },
+        } });
+        put(
+            format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
+            known,
+        );
+    }
+    let placed = json!({
+        "metadata": {
+            "name": "placed", "namespace": "wan", "labels": member("web"),
+            "annotations": { ANNOTATION: "{}" },
+        },
+        "spec": { "nodeName": "node-1", "containers": [] },
+        // The member starts before the pod's containers, so only the node knows the pod's address.
+        "status": { "phase": "Pending" },
+    });
+    let placed = server.put(&format!("{NAMESPACE}/pods/placed"), placed);
+    for (name, node) in [("agent", "node-1"), ("stranger", "node-2")] {
+        let account = format!("system:serviceaccount:getvpn-system:{SERVICE_ACCOUNT}");
+        let extra = json!({ "authentication.kubernetes.io/node-name": [node] });
+        let known = json!({ "status": {
+            "authenticated": true,
+            "audiences": [pod::TOKEN_AUDIENCE],
+            "user": { "username": account, "extra": extra },
+        } });
+        let token = token(name, pod::TOKEN_AUDIENCE);
+        put(
+            format!("/apis/authentication.k8s.io/v1/tokenreviews/{token}"),
+            known,
+        );
+    }
+    let uid = placed["metadata"]["uid"]
+        .as_str()
+        .expect("the pod has a UID");
+    (server, format!("wan/placed/{uid}"))
+}
+
+/// Maps a caller in the threat model to the token it presents and the pod name it requests a
+/// certificate for.
+fn asks(who: &str) -> (Option<String>, &'static str) {
+    let own = |name: &'static str| (Some(token(name, pod::TOKEN_AUDIENCE)), name);
+    match who {
+        "the agent of a node for a pod there that has no sidecar" => (own("agent").0, "placed"),
+        "the same for a pod of another node" => (own("stranger").0, "placed"),
+        "a pod that asks as an agent would" => (own("web-0").0, "placed"),
+        "a pod that a GroupMember chooses" => own("web-0"),
+        "the same for the name of another pod" => (own("web-0").0, "web-1"),
+        "a pod that no GroupMember chooses" => own("other"),
+        "a pod with the name of a gateway" => own("edge"),
+        "a chosen pod without a working sidecar" => own("bare"),
+        "a pod whose member runs on its node, with its own token" => own("own-token"),
+        "a pod that has ended" => own("ended"),
+        "a pod that was made again since its token" => own("again"),
+        "a pod with a token for the API server" => {
+            let audience = "https://kubernetes.default.svc";
+            (Some(token("web-0", audience)), "web-0")
+        }
+        "somebody with a token that the API server does not know" => own("made-up"),
+        "somebody without a token" => (None, "web-0"),
+        other => panic!("no test case for threat model row `{other}`"),
+    }
+}
+
+#[tokio::test]
+async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
+    let (server, placed) = cluster();
+    let arguments = "operator --webhook disabled --watch-namespace wan";
+    let arguments = Arguments::parse_from(arguments.split(' '));
+    let (metrics, _) = Metrics::new(|_| {});
+    let mut tasks = JoinSet::new();
+    let context = Context::start(
+        server.client(),
+        arguments,
+        Health::new(),
+        metrics,
+        &mut tasks,
+    );
+    tokio::time::timeout(Duration::from_secs(30), context.stores.ready())
+        .await
+        .expect("listed");
+    let authorities = &context.authorities;
+    let made = authorities.get_or_make("wan", "news").await;
+    made.expect("the group's CAs are created");
+    let identity = OperatorIdentity {
+        name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
+        authorities: Vec::new(),
+    };
+    let endpoint = router(Enrolment {
+        context,
+        identity: watch::channel(Arc::new(identity)).1,
+        changes: Changes::default(),
+        feeds: super::Feeds::default(),
+        bypass_pods: BypassPods::default(),
+        pod_events: PodEvents::default(),
+        judgements: Judgements::default(),
+        agent_reviews: ReviewCache::default(),
+        refusals: Arc::default(),
+    });
+    let client = Client::new(endpoint, "wan");
+    let rows = threat_model::table(SECTION);
+    assert!(rows.len() >= 12, "{} rows", rows.len());
+    for (who, told) in rows {
+        let [told] = told[..] else {
+            panic!("{who}: expected exactly one result column");
+        };
+        let (token, name) = asks(&who);
+        let identity = pod::identity(name, "wan");
+        let key = KeyPair::generate().expect("a key");
+        let parameters = CertificateParams::new(vec![identity]).expect("a name");
+        let request = parameters.serialize_request(&key).expect("a request");
+        let request = EnrolRequest {
+            version: "0.1.0".to_owned(),
+            certificate_request: request.pem().expect("PEM"),
+            group_ids: Vec::new(),
+        };
+        let mut asked = Request::post(ENROL).header("content-type", "application/json");
+        if let Some(token) = token {
+            asked = asked.header("authorization", format!("Bearer {token}"));
+        }
+        if name == "placed" {
+            asked = asked
+                .header(FOR_POD, &placed)
+                .header(POD_ADDRESSES, "10.0.0.8");
+        }
+        let body = serde_json::to_vec(&request).expect("JSON");
+        let asked = asked.body(Body::from(body)).expect("a request");
+        let answer = client.send(asked).await.expect("a response");
+        let status = answer.status();
+        // Require a definite rejection. A 503 would not show whether the caller is authorized.
+        let refusals = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
+        let body = answer.into_body().collect_bytes().await.expect("a body");
+        let words = String::from_utf8_lossy(&body);
+        assert!(
+            status == StatusCode::OK || refusals.contains(&status),
+            "{who}: {status}: {words}"
+        );
+        assert_eq!(status == StatusCode::OK, told, "{who}: {words}");
+        assert_eq!(words.contains("BEGIN CERTIFICATE"), told, "{who}");
+    }
+}

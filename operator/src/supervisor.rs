@@ -1,0 +1,345 @@
+//! Connects to the cluster, starts all components of the operator, and shuts them down in order.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use http::header::{HeaderValue, USER_AGENT};
+use kube::client::ClientBuilder;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Client, Config};
+use runtime::api_timeout::Patience;
+use runtime::health::Health;
+use runtime::https::{self, Endpoint, LONGEST_PAUSE};
+use runtime::shutdown::Shutdown;
+use tokio::net::TcpListener;
+use tokio::task::{JoinError, JoinSet};
+
+use crate::check;
+use crate::cli::{Arguments, Command, Switch};
+use crate::context::Context;
+use crate::controllers;
+use crate::enrolment::{Changes, Feeds};
+use crate::lease::KubernetesLease;
+use crate::metrics::Metrics;
+use crate::serving::{self, Serving};
+use crate::{crd_discovery, enrolment, webhook};
+
+/// Connection limits of the webhook.
+///
+/// The API server reuses connections and closes them after 90 s of idle time (client-go,
+/// `SetTransportDefaults`). It does not retry a review that hits a closing connection, so the idle
+/// timeout here must be longer.
+const WEBHOOK: Endpoint = Endpoint {
+    name: "webhook",
+    most_connections: 256,
+    longest_pause: Duration::from_secs(120),
+    longest_connection: Duration::from_secs(300),
+};
+/// Connection limits of the enrolment endpoint, where members long-poll for configuration changes.
+const ENROLMENT: Endpoint = Endpoint {
+    name: "enrolment",
+    most_connections: 4096,
+    longest_pause: LONGEST_PAUSE,
+    longest_connection: Duration::from_secs(330),
+};
+
+/// Time that running reconciles get to finish at shutdown.
+const LAST_WORK: Duration = Duration::from_secs(4);
+/// Timeout for stepping down at shutdown: the reconcile grace period, plus up to 5 s to release the
+/// Lease.
+const ENDING: Duration = Duration::from_secs(10);
+
+/// Runs the operator until it receives a shutdown signal. Fails if startup fails or a background
+/// task exits.
+pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
+    if arguments.command == Some(Command::Check) {
+        return check::run(&client(&arguments).await?, &arguments).await;
+    }
+    let (trigger, shutdown) = Shutdown::on_signals().context("cannot install signal handlers")?;
+    let health = Health::new();
+    health.block(
+        "watches",
+        "waiting for the initial list of all watched resources",
+    );
+    let client = client(&arguments).await?;
+    tracing::info!(
+        version = runtime::version::number(),
+        namespace = arguments.namespace,
+        watches = ?arguments.watch_namespaces,
+        "operator starts"
+    );
+    let listener = bind("--metrics-listen", arguments.metrics_listen).await?;
+    // Watch tasks run forever, so the process exits if one of them returns.
+    let mut tasks = JoinSet::new();
+    let mut servers = JoinSet::new();
+    let (metrics, registry) = Metrics::new(|_| {});
+    let context = Context::start(client, arguments, health.clone(), metrics, &mut tasks);
+    tasks.spawn(count_flows(context.clone()));
+    servers.spawn(runtime::observability::serve(
+        listener,
+        health.clone(),
+        registry,
+        shutdown.clone(),
+    ));
+    let stores = context.stores.clone();
+    unblock_after(&mut tasks, &health, "watches", async move {
+        stores.ready().await;
+    });
+    health.block(
+        "definitions",
+        "waiting for the API server's admission plugins to discover the GroupMember CRD (up to 30 s)",
+    );
+    let client = context.client.clone();
+    let namespace = context.arguments.namespace.clone();
+    unblock_after(&mut tasks, &health, "definitions", async move {
+        crd_discovery::known(&client, &namespace).await;
+    });
+    health.block(
+        "endpoints",
+        "the webhook and the enrolment endpoint are not listening yet",
+    );
+    let serving = tokio::select! {
+        serving = serving::start(&context.client, &context.arguments, &mut tasks) => serving,
+        () = async { shutdown.clone().wait().await } => return Ok(()),
+    };
+    let feeds = endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
+    health.unblock("endpoints");
+    let mut acting = tokio::spawn(lead(context.clone(), serving, feeds, shutdown.clone()));
+    let mut ending = shutdown.clone();
+    let ended = tokio::select! {
+        // Check for shutdown first, so that tasks that exit because of it are not reported as
+        // failures.
+        biased;
+        () = ending.wait() => Ok(()),
+        ended = &mut acting => ended.unwrap_or_else(|error| Err(error.into())),
+        Some(ended) = tasks.join_next() => Err(too_early("a watch", ended)),
+        Some(ended) = servers.join_next() => Err(too_early("an endpoint", ended)),
+    };
+    trigger.fire();
+    if !acting.is_finished() && tokio::time::timeout(ENDING, &mut acting).await.is_err() {
+        tracing::warn!(
+            "this replica did not stop in time; another replica will take over when the lease expires"
+        );
+        acting.abort();
+    }
+    tasks.shutdown().await;
+    tracing::info!("operator stopped");
+    ended
+}
+
+/// Builds the error for a background task that exited unexpectedly.
+fn too_early(task: &str, ended: Result<(), JoinError>) -> anyhow::Error {
+    ended.map_or_else(Into::into, |()| {
+        anyhow::anyhow!("{task} task exited unexpectedly")
+    })
+}
+
+/// Removes the readiness blocker `name` when `done` completes. The task then stays pending, because
+/// the process exits if any task returns.
+fn unblock_after(
+    tasks: &mut JoinSet<()>,
+    health: &Health,
+    name: &'static str,
+    done: impl Future<Output = ()> + Send + 'static,
+) {
+    let health = health.clone();
+    tasks.spawn(async move {
+        done.await;
+        health.unblock(name);
+        std::future::pending::<()>().await;
+    });
+}
+
+/// Binds a TCP listener to `address`. `flag` names the command-line option in errors.
+async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address)
+        .await
+        .with_context(|| format!("{flag} {address}"))
+}
+
+/// Keeps the metric of unencrypted flows up to date. Never returns.
+async fn count_flows(context: Context) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        context.metrics.count_flows(&context.stores.members.all());
+    }
+}
+
+/// Starts the webhook and the enrolment endpoint, which run on every replica. Returns the handles
+/// that the leader needs to serve the feeds.
+async fn endpoints(
+    context: &Context,
+    serving: &Serving,
+    shutdown: &Shutdown,
+    tasks: &mut JoinSet<()>,
+    servers: &mut JoinSet<()>,
+) -> anyhow::Result<Option<(Feeds, Changes)>> {
+    let (arguments, mut for_leader) = (&context.arguments, None);
+    if arguments.webhook == Switch::Enabled {
+        let router = webhook::router(context.clone(), serving.identity.clone());
+        let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
+        let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
+        servers.spawn(https::serve(WEBHOOK, listener, tls, router, shutdown));
+    }
+    if arguments.enrolment == Switch::Enabled {
+        let changes = enrolment::follow(&context.stores, tasks);
+        let feeds = Feeds::default();
+        for_leader = Some((feeds.clone(), changes.clone()));
+        let router = enrolment::router(enrolment::Enrolment {
+            context: context.clone(),
+            identity: serving.identity.clone(),
+            bypass_pods: enrolment::BypassPods::follow(context, &changes, tasks),
+            changes,
+            feeds,
+            pod_events: enrolment::PodEvents::default(),
+            judgements: enrolment::Judgements::default(),
+            agent_reviews: enrolment::ReviewCache::default(),
+            refusals: Arc::default(),
+        });
+        let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
+        let (tls, shutdown) = (serving.tls.clone(), shutdown.clone());
+        servers.spawn(https::serve(ENROLMENT, listener, tls, router, shutdown));
+    }
+    Ok(for_leader)
+}
+
+/// Takes part in leader election until shutdown, and runs the controllers while this replica is the
+/// leader.
+async fn lead(
+    context: Context,
+    serving: Serving,
+    feeds: Option<(Feeds, Changes)>,
+    mut shutdown: Shutdown,
+) -> anyhow::Result<()> {
+    let arguments = &context.arguments;
+    let mut lease = match arguments.leader_election {
+        Switch::Disabled => None,
+        Switch::Enabled => Some(KubernetesLease::new(
+            // Use a dedicated client, because shared connections may be busy or silently dead.
+            client(arguments).await?,
+            &arguments.namespace,
+            &arguments.pod_name,
+            arguments.lease_duration_seconds,
+        )),
+    };
+    context.stores.ready().await;
+    let mut acting: Option<controllers::Acting> = None;
+    loop {
+        let acts = acting.is_some();
+        let changed = async {
+            match &mut lease {
+                Some(lease) => lease.changed().await,
+                // Without leader election, this replica is always the leader.
+                None if acts => std::future::pending().await,
+                None => true,
+            }
+        };
+        let held = tokio::select! {
+            () = shutdown.wait() => break,
+            held = changed => held,
+        };
+        context.metrics.leader.set(held.into());
+        match (held, acting.take()) {
+            (true, None) => {
+                tracing::info!("this replica is the leader");
+                let started = acting.insert(controllers::start(&context, &serving, &shutdown));
+                if let Some((feeds, changes)) = feeds.clone() {
+                    started.spawn(feeds.serve(context.clone(), changes));
+                }
+            }
+            (false, Some(running)) => {
+                tracing::warn!("this replica is not the leader any more");
+                running.stop().await;
+            }
+            (_, unchanged) => acting = unchanged,
+        }
+    }
+    if let Some(running) = acting {
+        running.finish(LAST_WORK).await;
+    }
+    if let Some(lease) = &mut lease {
+        lease.release().await;
+    }
+    Ok(())
+}
+
+/// Creates a Kubernetes client from `--kubeconfig` or the environment.
+async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
+    let mut config = match &arguments.kubeconfig {
+        Some(path) => {
+            let kubeconfig = Kubeconfig::read_from(path)
+                .with_context(|| format!("--kubeconfig {}", path.display()))?;
+            Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
+                .await
+                .with_context(|| format!("--kubeconfig {}", path.display()))?
+        }
+        None => Config::infer()
+            .await
+            .context("no cluster configuration found: pass --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
+    };
+    // The user agent is also the field manager for writes other than server-side apply, such as
+    // finalizer updates.
+    let name = format!("getvpn-operator/{}", runtime::version::number());
+    let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
+    config.headers.push((USER_AGENT, name));
+    patient(config, Patience::default()).context("cannot create a client for the API server")
+}
+
+/// Creates a Kubernetes client with a response timeout.
+fn patient(config: Config, patience: Patience) -> kube::Result<Client> {
+    let builder = ClientBuilder::try_from(config)?;
+    Ok(builder.with_layer(&patience).build())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::Api;
+    use kube::api::{WatchEvent, WatchParams};
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_api_server_that_never_answers_is_given_up_and_a_quiet_watch_is_not() {
+        let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("http://{}", server.local_addr().expect("an address"));
+        let config = Config::new(url.parse().expect("a URL"));
+        let client = patient(config, Patience(Duration::from_millis(200))).expect("a client");
+        let objects: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
+        let parameters = WatchParams::default();
+        let begun = async {
+            let (stream, _) = server.accept().await.expect("a connection");
+            let mut stream = BufReader::new(stream);
+            let mut line = String::new();
+            while line != "\r\n" {
+                line.clear();
+                stream.read_line(&mut line).await.expect("a request");
+            }
+            let head = b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n";
+            stream.write_all(head).await.expect("written");
+            stream
+        };
+        let (watch, mut stream) = tokio::join!(objects.watch(&parameters, "0"), begun);
+        let mut watch = std::pin::pin!(watch.expect("the watch starts"));
+
+        // The kernel accepts this connection, but the server never reads the request.
+        let silent = objects
+            .get("settings")
+            .await
+            .expect_err("the request times out");
+        assert!(
+            silent.to_string().contains("did not respond within"),
+            "{silent}"
+        );
+
+        let event = br#"{"type":"ADDED","object":{"metadata":{"name":"settings"}}}"#;
+        stream.write_all(event).await.expect("written");
+        stream.write_all(b"\n").await.expect("written");
+        let event = watch.next().await.expect("the watch is still open");
+        assert!(matches!(event, Ok(WatchEvent::Added(_))), "{event:?}");
+    }
+}

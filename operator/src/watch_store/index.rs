@@ -1,0 +1,69 @@
+//! Secondary indexes over the objects in a store, like the indexers of client-go.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube::ResourceExt;
+
+use crate::kube_requests::Kind;
+
+/// A property by which objects are looked up.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub enum Key {
+    Namespace(String),
+    Node(String),
+    Address(IpAddr),
+}
+
+/// A function that returns an object's index keys, other than its namespace.
+pub(crate) type Keys<K> = fn(&K) -> Vec<Key>;
+
+/// The namespace and name of an object.
+type Name = (Option<String>, String);
+
+pub(super) struct Index<K> {
+    keys: Keys<K>,
+    objects: HashMap<Key, BTreeMap<Name, Arc<K>>>,
+}
+
+impl<K: Kind> Index<K> {
+    pub(super) fn new(keys: Keys<K>) -> Self {
+        Self {
+            keys,
+            objects: HashMap::new(),
+        }
+    }
+
+    /// Returns the objects with the index key `key`, sorted by namespace and name.
+    pub(super) fn get(&self, key: &Key) -> Vec<Arc<K>> {
+        let found = self.objects.get(key).into_iter();
+        found.flat_map(BTreeMap::values).cloned().collect()
+    }
+
+    /// Removes the objects in `old`, and adds those in `new`.
+    pub(super) fn replace(&mut self, old: &[Arc<K>], new: &[Arc<K>]) {
+        let keys = |object: &K| {
+            (self.keys)(object)
+                .into_iter()
+                .chain(object.namespace().map(Key::Namespace))
+        };
+        let name = |object: &K| (object.namespace(), object.name_any());
+        for object in old {
+            for key in keys(object) {
+                if let Some(objects) = self.objects.get_mut(&key) {
+                    objects.remove(&name(object));
+                    if objects.is_empty() {
+                        self.objects.remove(&key);
+                    }
+                }
+            }
+        }
+        for object in new {
+            for key in keys(object) {
+                let objects = self.objects.entry(key).or_default();
+                objects.insert(name(object), object.clone());
+            }
+        }
+    }
+}
